@@ -247,7 +247,7 @@ def make_services(
         limits,
         activity.progress,
         activity.attempts,
-        before_create=access.host_token_binder.unbind_reused_certificate_key,
+        before_create=access.host_token_binder.bind_replacement,
         version_checker=version_checker,
         acme_clients=acme_clients,
     )

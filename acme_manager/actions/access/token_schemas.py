@@ -57,6 +57,7 @@ def token_to_api_json(token: Token) -> dict[str, Any]:
     """Return a token's record without the data from which its next secrets are derived."""
     record = token_to_json(token)
     record.pop("provenance", None)
+    record.pop("certificate_uids", None)
     if token.provenance.granted_issuers:
         record["granted_issuers"] = list(token.provenance.granted_issuers)
     if token.creator:

@@ -68,8 +68,8 @@ class CertificateAccessFilter:
     """Selects the certificates of one owner, or of all owners if `owner` is None.
 
     With patterns, a certificate is included only if they cover all of its names. This server's own certificates are
-    included only if `own` is set. With `keys`, exactly the certificates with these keys are included, whatever their
-    current names are.
+    included only if `own` is set. With `keys`, only certificates with these keys are included. With `uids` too, such a
+    certificate must have one of these UIDs, whatever its names are, or be a replacement that the patterns cover.
     """
 
     owner: str | None = None
@@ -77,6 +77,7 @@ class CertificateAccessFilter:
     issuers: tuple[str, ...] = attrs.field(default=(), converter=_drop_unrestrictive_patterns)
     own: bool = False
     keys: tuple[str, ...] = ()
+    uids: tuple[str, ...] = ()
     _covers_names: Callable[[str, str], bool] = attrs.field(
         default=attrs.Factory(lambda self: _build_cached_name_matcher(self.domains), takes_self=True),
         init=False,
@@ -110,7 +111,10 @@ class CertificateAccessFilter:
 
     def _matches_certificate(self, certificate: Certificate) -> bool:
         if self.keys:
-            return certificate.key in self.keys
+            if certificate.key not in self.keys:
+                return False
+            if not self.uids or certificate.ref.uid in self.uids:
+                return True
         return (
             (not self.issuers or matches_any_pattern(certificate.issuer, self.issuers))
             and (not self.domains or self._covers_names(certificate.domain, certificate.san))

@@ -12,7 +12,7 @@ import hashlib
 import hmac
 import math
 import secrets
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -23,6 +23,8 @@ import msgspec
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
+from acme_manager.domain.certificates.identity import derive_uid
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.domain.times import (
@@ -108,7 +110,8 @@ class Token:
 
     `certificates` has the keys of the certificates that a host token was created for. The token can access these
     however they are changed, and no others. Earlier releases use the names and issuers that the certificates had, and
-    drop the keys when they write the token; services/access/enrollment.py restores them.
+    drop the keys when they write the token; services/access/enrollment.py restores them. `certificate_uids` has the
+    UID for each key, and is empty if the keys imply all UIDs.
 
     `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
     creating the install command that a host enrolled with.
@@ -132,6 +135,7 @@ class Token:
     purpose: str = ""  # a free-text description, such as `Anna, laptop`
     renewal: TokenRenewalState | None = None
     certificates: tuple[str, ...] = ()
+    certificate_uids: tuple[str, ...] = ()
     created_by: str = ""
     token_name: str = ""  # unique among the tokens of the owner
     stored_provenance: TokenProvenance | None = None
@@ -190,11 +194,28 @@ class Token:
         return bool(self.domains or self.issuers) or self.write_access.is_restricted
 
     @property
+    def certificate_refs(self) -> tuple[Ref, ...]:
+        """The certificates that a host token is bound to. Another certificate may have the ID of one by now."""
+        uids = self.certificate_uids or map(derive_uid, self.certificates)
+        return tuple(
+            Ref(kind=ObjectKind.CERTIFICATE, name=key, uid=uid, owner=self.username)
+            for key, uid in zip(self.certificates, uids, strict=False)
+        )
+
+    def with_certificates(self, refs: Iterable[Ref]) -> Token:
+        """Return the token bound to exactly these certificates. Of two with the same ID, the last counts."""
+        uid_by_key = {ref.name: ref.uid for ref in refs}
+        are_implied = all(uid == derive_uid(key) for key, uid in uid_by_key.items())
+        uids = () if are_implied else tuple(uid_by_key.values())
+        return attrs.evolve(self, certificates=tuple(uid_by_key), certificate_uids=uids)
+
+    @property
     def write_access(self) -> CertificateAccessFilter:
         """The certificates that the token can change, as far as its scopes allow."""
         is_internal = self.token_hash == INTERNAL_TOKEN_HASH
+        uids = self.certificate_uids or tuple(map(derive_uid, self.certificates))
         return CertificateAccessFilter(
-            self.username, self.domains, self.issuers, own=is_internal, keys=self.certificates
+            self.username, self.domains, self.issuers, own=is_internal, keys=self.certificates, uids=uids
         )
 
     @property
@@ -428,7 +449,10 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
     }
     values["created_by"] = str(record.get("created_by") or "")
     values |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
-    values |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
+    values |= {
+        name: tuple(map(str, record.get(name) or ()))
+        for name in ("domains", "issuers", "certificates", "certificate_uids")
+    }
     return Token(
         id=token_id,
         token_hash=str(record["tokenHash"]),

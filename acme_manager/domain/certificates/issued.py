@@ -54,7 +54,7 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
             cert=split_chain(stored.cert)[0],
         )
 
-    def to_stored_certificate(self, certificate_id: CertificateId) -> StoredCertificate:
+    def to_stored_certificate(self, certificate_id: CertificateId, uid: str = "") -> StoredCertificate:
         """Rebuild the record with this ID as it was when this certificate was current."""
         names = [identifier.value for identifier in parse_leaf_certificate(self.cert).names]
         domain = certificate_id.domain or next(iter(names), "unnamed")  # imported certificates can lack SANs
@@ -71,6 +71,7 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
             issued_by=self.issuer,
             acme_account=self.acme_account,
             acme_replaces=self.acme_replaces,
+            uid=uid,
         )
         return StoredCertificate(certificate=certificate, cert=self.cert)
 

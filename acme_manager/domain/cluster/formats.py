@@ -87,6 +87,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 26 | host reports list the names that only the host's version has (`extra_names`); older nodes work without this |
 | 26 | compromised keys move from a full `kept-entries` into batches; older leaders would not load these keys |
 | 27 | the entries of `kept-entries` move into collections; older leaders would find that record empty |
+| 27 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
 | 27 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |

@@ -23,6 +23,7 @@ from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
+from acme_manager.domain.refs import Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import (
     AcmeManagerError,
@@ -49,7 +50,10 @@ from acme_manager.util.concurrency import CooperativeIterator
 HOST_RENEWABLE_DAYS = 730
 """For how long a host may renew its token."""
 _HOST_TOKEN_DAYS = 90
-_NAMES_FIELD = "names_digest"  # of an invitation; earlier releases did not record it
+# Fields of an invitation, which earlier releases did not record:
+_NAMES_FIELD = "names_digest"
+_UID_FIELD = "certificate_uid"
+_ISSUER_FIELD = "certificate_issuer"
 _LEAKED_CODE_ADVICE = (
     "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
 )
@@ -84,7 +88,12 @@ class HostEnrollment:
         expires = await self.invitations.create_invitation(
             code.host_id,
             certificate.key,
-            creator_fields={**creator.to_record_fields(), _NAMES_FIELD: _digest_names(certificate)},
+            creator_fields={
+                **creator.to_record_fields(),
+                _NAMES_FIELD: _digest_names(certificate),
+                _UID_FIELD: certificate.ref.uid,
+                _ISSUER_FIELD: certificate.issuer,
+            },
         )
         return code, expires
 
@@ -127,6 +136,12 @@ class HostEnrollment:
                 f"the certificate '{key}' has other names than when the install command was created: create a new "
                 "install command"
             )
+        is_successor = invitation.record.get(_UID_FIELD) not in {None, certificate.ref.uid}
+        if is_successor and invitation.record.get(_ISSUER_FIELD) != certificate.issuer:
+            raise Conflict(
+                f"a certificate from another issuer has taken the ID '{key}' since the install command was created: "
+                "create a new install command"
+            )
         return certificate
 
     async def enroll_host(
@@ -147,7 +162,7 @@ class HostEnrollment:
             )
             token, bearer = await self.tokens.create_token(
                 self.tokens.apply_default_lifetime(params, _HOST_TOKEN_DAYS, HOST_RENEWABLE_DAYS),
-                (certificate.key,),
+                (certificate.ref,),
                 origin=get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}"),
                 host=host,
             )
@@ -280,38 +295,41 @@ class HostTokenBinder:
                 candidates = [
                     certificate for domain in token.domains for certificate in certificates_by_pattern[domain]
                 ]
-                certificate_keys = [
-                    candidate.key
+                refs = [
+                    candidate.ref
                     for candidate in candidates
                     if await self._covers_current_or_past_names(token.write_access, candidate)
                 ]
-                if certificate_keys:
+                if refs:
                     with suppress(TokenNotFound, StaleVersion):  # the token is being changed or revoked concurrently
-                        await self._bind_token(token.id, certificate_keys)
+                        await self._bind_token(token, refs)
                         _log.info(
                             "a host token from an earlier release now grants access to the listed certificates, "
                             "instead of to any certificate with the same domain name",
                             id=token.id,
-                            certificates=certificate_keys,
+                            certificates=[ref.name for ref in refs],
                         )
                         bound_count += 1
         return {"tokens": bound_count}
 
-    async def unbind_reused_certificate_key(self, new_certificate: Certificate) -> None:
-        """Remove a new certificate's storage key from host tokens whose names don't cover the certificate.
+    async def bind_replacement(self, new_certificate: Certificate) -> None:
+        """Bind the hosts of a deleted certificate to its replacement, so that the hosts follow later edits.
 
-        Call this before storing a certificate under an unused key. An earlier certificate with other names may have had
-        that key, and its hosts may have been retired with it. Raises StorageUnavailable, StorageDenied.
+        Call this before storing a certificate under an unused ID. Raises StorageUnavailable, StorageDenied.
         """
         bound_tokens = self.deps.state.token_index.list_tokens_of_certificate(new_certificate.key)
         async for token in CooperativeIterator(bound_tokens):
-            if not attrs.evolve(token, certificates=()).write_access.covers(new_certificate):
-                with suppress(TokenNotFound, StaleVersion):
-                    await self._bind_token(token.id, [key for key in token.certificates if key != new_certificate.key])
+            is_replacement = token.with_certificates(()).write_access.covers(new_certificate)
+            with suppress(TokenNotFound, StaleVersion):
+                if is_replacement and new_certificate.ref not in token.certificate_refs:
+                    await self._bind_token(token, [new_certificate.ref])
+                elif not is_replacement and not new_certificate.uid:  # before format 27, the ID alone grants access
+                    await self._bind_token(token, (), removed_key=new_certificate.key)
 
-    async def _bind_token(self, token_id: str, certificate_keys: Sequence[str]) -> None:
-        with record_system_change(self.audit, "token.bind", token_id, " ".join(certificate_keys)):
-            await self.tokens.bind_to_certificates(token_id, certificate_keys)
+    async def _bind_token(self, token: Token, added: Sequence[Ref], removed_key: str = "") -> None:
+        certificate_keys = sorted({*token.certificates, *(ref.name for ref in added)} - {removed_key})
+        with record_system_change(self.audit, "token.bind", token.id, " ".join(certificate_keys)):
+            await self.tokens.bind_to_certificates(token.id, added, removed_key)
 
     async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:
         """Return True if a token's access covers a certificate's current names, or those of an earlier version."""

@@ -39,6 +39,7 @@ from acme_manager.domain.access.token import (
 )
 from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
@@ -117,14 +118,14 @@ class Tokens:
     async def create_token(
         self,
         params: TokenParams,
-        certificates: tuple[str, ...] = (),
+        certificates: tuple[Ref, ...] = (),
         *,
         origin: CredentialOrigin = UNKNOWN_ADMINISTRATOR,
         host: str = "",
     ) -> tuple[Token, str]:
         """Create a token, and return it with its bearer value, which can't be retrieved again.
 
-        If `certificates` has keys, the token can access exactly these certificates. `origin` says who obtains the
+        With `certificates`, the token can access exactly these certificates. `origin` says who obtains the
         secret. `host` is the host that is being enrolled.
 
         Raises InvalidRequest, Conflict if the name is in use, the owner has too many tokens or older nodes can't store
@@ -296,15 +297,18 @@ class Tokens:
                 token,
                 domains=_merge_unique(token.domains, names),
                 issuers=_merge_unique(token.issuers, issuers),
-                # A token from an earlier release matches by name until `HostTokenBinder` has bound it.
-                certificates=_merge_unique(token.certificates, (certificate.key,)) if token.certificates else (),
             )
+            if token.certificates:  # a token of an earlier release matches by name until `HostTokenBinder` binds it
+                token = token.with_certificates((*token.certificate_refs, certificate.ref))
             await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def bind_to_certificates(self, token_id: str, certificates: Collection[str]) -> None:
-        """Limit a token to exactly the certificates with these keys. Raises the errors of `grant_certificate`."""
-        await self._update_token_fields(token_id, certificates=tuple(certificates))
+    async def bind_to_certificates(self, token_id: str, added: Collection[Ref], removed_key: str = "") -> None:
+        """Change the certificates that a token is limited to. Raises the errors of `grant_certificate`."""
+        async with self.lock_token(token_id):
+            token, version = await self._read_for_update(token_id)
+            kept = [ref for ref in token.certificate_refs if ref.name != removed_key]
+            await self._writer.update_keeping_secret(token.with_certificates((*kept, *added)), version)
 
     async def hand_over_keeping_secret(self, token_id: str, person: Person, successor: CredentialOrigin) -> None:
         """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificate`."""
@@ -578,7 +582,7 @@ class Tokens:
         old: Token | None,
         old_version: int = 0,
         *,
-        certificates: tuple[str, ...] = (),
+        certificates: tuple[Ref, ...] = (),
         sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
         origin: CredentialOrigin,
         host: str = "",
@@ -587,7 +591,7 @@ class Tokens:
         params = normalize_token_params(params)
         validity = await self.validate_params(params, old)
         if old and (old.username, old.domains, old.issuers) == (params.username, params.domains, params.issuers):
-            certificates = old.certificates
+            certificates = old.certificate_refs
         now = self._clock.now()
         secret = generate_token_secret()
         token = Token(
@@ -603,9 +607,8 @@ class Tokens:
             domains=params.domains,
             issuers=params.issuers,
             purpose=params.purpose,
-            certificates=certificates,
             token_name=params.token_name,
-        )
+        ).with_certificates(certificates)
         if token.has_restrictions:  # an old agent would take hidden certificates for deleted ones
             limits_reading = old is None or old.limits_reading or not old.has_restrictions
             token = attrs.evolve(token, limits_reading=limits_reading)

@@ -13,6 +13,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import AlertSubject, compute_subject_digest
+from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.health.health import HealthLevel, evaluate_health
 from acme_manager.services.alerts.alerts import LEADERLESS_ALERT_KEYS, AlertCollector, AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience
@@ -104,6 +105,9 @@ async def list_certificate_subjects(
 
 
 def _build_problem_key(kind: str, case: CertificateProblem) -> str:
+    """Return a key that survives a rename, but no transfer or deletion. Silences of older releases have the ID."""
+    if case.has_certificate and not has_derived_uid(case.about):
+        return f"certificate problem {kind} {case.id.owner} {case.about.ref.uid}"
     return f"certificate problem {kind} {case.id.key}"
 
 

@@ -106,6 +106,8 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
         if compute_deletion_id(current) == self.deletion_id:
             return True
         certificate = self.stored.certificate
+        if certificate.uid and current.uid:
+            return certificate.uid == current.uid
         if certificate.imported or certificate.actual_issuer != current.actual_issuer:  # serial numbers may repeat
             return False
         return normalize_serial(certificate.serial) in list_current_and_previous_serials(current)[1:]

@@ -11,6 +11,7 @@ import trio
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.identity import with_stored_uid
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageDenied
 from acme_manager.ports.storage import SecretVersionInfo
@@ -38,9 +39,11 @@ class CertificateArchiver:
         for current in await self.versions.read_newest(id):
             if current.stored is not None:
                 written_at = newest.created if newest else current.info.created
+                certificate = with_stored_uid(current.stored.certificate, self.deps.ring.get_data_format())
+                stored = attrs.evolve(current.stored, certificate=certificate)
                 await self._save(
                     ArchivedCertificate(
-                        stored=current.stored, version=current.info.version, written_at=written_at, deletion=deletion
+                        stored=stored, version=current.info.version, written_at=written_at, deletion=deletion
                     )
                 )
 

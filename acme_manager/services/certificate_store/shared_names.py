@@ -16,6 +16,7 @@ import msgspec
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
+from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import from_unix_milliseconds
@@ -112,7 +113,8 @@ async def find_shared_names(state: ClusterState, certificates: Collection[Certif
             for name in _lowercase_names(existing):
                 for new in (*by_name.get(name, ()), *by_name.get(f"*.{name.partition('.')[2]}", ())):
                     was_issued_later = existing.key in new_keys and existing.issued_at > new.issued_at
-                    if existing.owner not in {new.owner, SERVER_OWNER} and not was_issued_later:
+                    has_other_owner = existing.owner not in {new.owner, SERVER_OWNER}
+                    if has_other_owner and not was_issued_later and not is_same_certificate(existing, new):
                         shared.setdefault(
                             (new.key, existing.owner), SharedName(name=name, existing_key=existing.key, new_key=new.key)
                         )

@@ -297,6 +297,7 @@ class LoadedVersion:
     stored: StoredCertificate | None = None  # None if it can't be read
     has_foreign_fields: bool = False
     has_copy: bool = False
+    is_predecessor: bool = False  # belongs to a deleted certificate whose ID another certificate has taken
     reason: int | None = None
 
 
@@ -371,7 +372,8 @@ class CertificateVersionStore:
             info = CertificateVersion(
                 version=other.version, created=from_unix_milliseconds(other.issued_at), destroyed=True
             )
-            versions.append(self._build_loaded_version(info, other.to_stored_certificate(id)))
+            stored = other.to_stored_certificate(id, current.stored.certificate.uid)
+            versions.append(self._build_loaded_version(info, stored))
         return versions
 
     async def list_destroyed_versions(self, id: CertificateId) -> AbstractSet[int]:

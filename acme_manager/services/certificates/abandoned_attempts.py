@@ -85,7 +85,7 @@ class AbandonedAttemptResolver:
 
     async def _is_revocation_complete(self, id: CertificateId) -> bool:
         """Return whether each version is revoked, or queued for revocation. Raises the errors of storage."""
-        versions = await self.revocations.read_all_versions(id)
+        versions = await self.revocations.read_own_versions(id)
         return not any(version.info.valid and not version.info.unrevoked for version in versions)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import AsyncIterator, Container
+from collections.abc import AsyncIterator, Container, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -43,6 +43,7 @@ from acme_manager.services.audit.context import acting_for, get_current_origin
 from acme_manager.services.certificate_store.archive import (
     Deletion,
 )
+from acme_manager.services.certificate_store.predecessors import select_archived_versions
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
@@ -146,7 +147,7 @@ class DeletionService:
         id = self.certificates.get_for_change(id, caller).id
         revoke = self.revocations.revoke_replaced
         await self.deps.jobs.run_or_join(id.key, "revoke earlier", lambda _: revoke(id, RevocationReason.superseded))
-        copies = await self.revocations.unrevoked.list_valid_copies(id)
+        copies = await self.revocations.read_own_versions(id)
         missing_issuers = {copy.info.issuer for copy in copies if copy.info.unrevoked} - {*self.deps.issuers.names()}
         if missing_issuers:
             raise Conflict(
@@ -201,6 +202,38 @@ class DeletionService:
             await self.certificates.validate_and_run(id, build_work)
         else:
             await self.certificates.validate_and_start(id, build_work)
+
+    async def revoke_deleted(
+        self, id: CertificateId, deletion_id: str, caller: Token | None, reason: RevocationReason | None
+    ) -> Certificate:
+        """Revoke and return one deleted certificate, also if another certificate has its ID.
+
+        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, and the errors of Revoker.revoke.
+        """
+        await self.certificates.wait_until_current(id)
+        id = self.certificates.resolve_id(id)
+
+        async def authorize_and_revoke(_job: Job[Certificate]) -> Certificate:
+            deleted = await self.revocations.archiver.collect_deleted(id)
+            archived = next((archived for archived in deleted if archived.has_deletion_id(deletion_id)), None)
+            current = self.deps.state.certificates.get(id.key)
+            if archived is None or (current is not None and archived.is_version_of(current)):
+                raise CertificateNotFound(id.key)
+            if caller is not None:
+                check_token_may_modify(caller, archived.stored.certificate)
+            all_versions = await self.revocations.read_all_versions(id)
+            versions = select_archived_versions(archived, all_versions, is_id_taken=current is not None)
+            last = self.revocations.versions.wrap_stored_version(archived.version, archived.stored)
+            # The last version goes last: its revocation ends the deletion ID, which a retry needs.
+            for version in {version.info.serial: version for version in versions if version.info.valid}.values():
+                if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
+                    await self.revocations.revoke_versions(id, [version], reason)
+            await self.revocations.revoke_versions(id, [attrs.evolve(last, has_copy=True)], reason)
+            await self.revocations.versions.destroy_versions(id, versions)
+            return archived.stored.certificate
+
+        signature = ("revoke deleted", deletion_id, caller.id if caller else "", reason)
+        return await self.deps.jobs.run_or_join(id.key, signature, authorize_and_revoke)
 
     async def revoke_version(
         self, version: LoadedVersion, reason: RevocationReason | None, *, key_compromised: bool
@@ -330,6 +363,7 @@ class DeletionService:
             versions = await self.revocations.read_all_versions(id)
         except StorageDenied:
             return RemovalKind.MANUAL
+        versions = [version for version in versions if not version.is_predecessor]
         if not versions or any(version.has_copy and not version.info.unrevoked for version in versions):
             return RemovalKind.DELETED
         return RemovalKind.REVOKED if versions[0].info.destroyed else RemovalKind.MANUAL
@@ -427,9 +461,19 @@ class DeletionService:
         if failure is not None:
             raise failure
 
-    async def _revoke_and_delete(self, id: CertificateId, _job: Job[None], *, reason: RevocationReason | None) -> None:
+    async def _revoke_and_delete(
+        self,
+        id: CertificateId,
+        _job: Job[None],
+        *,
+        reason: RevocationReason | None,
+        versions: Sequence[LoadedVersion] = (),
+    ) -> None:
         with self.issuing.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
-            versions = await self.revocations.revoke_all_versions(id, reason)
+            if not versions:
+                versions = await self.revocations.read_own_versions(id)
+                versions = [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
+            await self.revocations.revoke_versions(id, versions, reason)
             await self.issuing.open_orders.withdraw(id)
             async with self.deps.jobs.record_locks.hold(id.key):
                 await self.revocations.versions.destroy_versions(id, versions)
@@ -475,7 +519,7 @@ class DeletionService:
 
         Many clients don't say which certificate they replace, but renew in the last third of its lifetime.
         """
-        versions = await self.revocations.read_all_versions(id)
+        versions = await self.revocations.read_own_versions(id)
         in_use = serials_in_use_by_acme_clients(versions)
         renewed = {version.info.serial for version in versions if _was_due_for_renewal(version.info, revoked)}
         serials = in_use - renewed
@@ -509,18 +553,23 @@ class DeletionService:
     async def _revoke_deleted_certificate(
         self, id: CertificateId, caller: Token | None, job: Job[None], *, reason: RevocationReason | None
     ) -> None:
-        """Revoke the valid versions of a deleted certificate. Raises CertificateNotFound if there are none."""
-        valid_versions = [
-            version.stored
+        """Revoke the deleted certificates with an unused ID, without predecessors that the caller can't see.
+
+        Raises CertificateNotFound if no version is valid.
+        """
+        access = caller.read_access if caller else ALL_CERTIFICATES
+        versions = [
+            version
             for version in await self.revocations.read_all_versions(id)
-            if version.info.valid and version.stored is not None
+            if not version.is_predecessor or (version.stored and access.covers(version.stored.certificate))
         ]
+        valid_versions = [version.stored for version in versions if version.info.valid and version.stored is not None]
         if not valid_versions:
             raise CertificateNotFound(id.key)
         if caller is not None:
             for stored in valid_versions:
                 check_token_may_modify(caller, stored.certificate)
-        await self._revoke_and_delete(id, job, reason=reason)
+        await self._revoke_and_delete(id, job, reason=reason, versions=versions)
 
     async def _withdraw_order_and_attempts(self, id: CertificateId, _job: Job[None]) -> None:
         await self.deps.jobs.wait_until_admitted()  # the order's record is known then

@@ -173,7 +173,7 @@ class IdentityScan:
             return ()
         # An earlier version may rightly have had other names: compare it with its own record, if that still exists.
         findings = list[IdentityFinding]()
-        for version in await self.revocations.read_all_versions(id):
+        for version in await self.revocations.read_own_versions(id):
             if version.stored is not None and version.info.valid:
                 is_record_destroyed = version.info.destroyed and not version.has_copy
                 findings += _find_unrequested_identities(

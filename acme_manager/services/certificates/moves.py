@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
@@ -127,7 +128,7 @@ class CertificateMoves:
         """Complete a move that has left the certificate under both IDs."""
         source, _ = await self.issuing.store.read_version(CertificateId.from_key(move.source))
         target, _ = await self.issuing.store.read_version(CertificateId.from_key(move.target))
-        if source and target and _is_same_certificate(source.certificate, target.certificate):
+        if source and target and is_same_certificate(source.certificate, target.certificate):
             await self._move_record(source.certificate.id, target.certificate.id, None)
 
     def _check_movable(self, current: Certificate, moved: Certificate) -> None:
@@ -208,7 +209,7 @@ class CertificateMoves:
             stored, _ = await store.read_version(old_id)
             if stored is None:
                 raise CertificateNotFound(old_id.key)
-            current = stored.certificate
+            current = with_stored_uid(stored.certificate, self.deps.ring.get_data_format())
             _check_version(current, versions)
             existing, version = await store.read_version(new_id)
             await self._reject_pending_csr(current)
@@ -224,7 +225,7 @@ class CertificateMoves:
                     moved = existing.certificate
                     store.publish(existing)
                 orders = self.issuing.open_orders
-                await orders.revocations.move_copies(own_versions, new_id, list_current_and_previous_serials(moved))
+                await orders.revocations.move_copies(own_versions, moved, list_current_and_previous_serials(moved))
                 await orders.withdraw(old_id)
                 await store.purge(old_id)
         return moved
@@ -243,10 +244,7 @@ class CertificateMoves:
                 f"certificate '{old_id.key}' can't be transferred or renamed: its secret in Vault also contains fields "
                 "written by another program. Move those fields to another secret, then retry"
             )
-        deleted_serials = {
-            serial for archived in await revocations.archiver.archive.find(old_id) for serial in archived.serials
-        }
-        return [version for version in versions if version.info.serial not in deleted_serials]
+        return [version for version in versions if not version.is_predecessor]
 
 
 def _check_version(current: Certificate, versions: Container[str] | None) -> None:
@@ -254,13 +252,9 @@ def _check_version(current: Certificate, versions: Container[str] | None) -> Non
         raise EditConflict(current.version)
 
 
-def _is_same_certificate(current: Certificate, existing: Certificate) -> bool:
-    return not set(list_current_and_previous_serials(existing)).isdisjoint(list_current_and_previous_serials(current))
-
-
 def _check_is_same_certificate(current: Certificate, existing: Certificate) -> None:
     """Raise Conflict unless the certificate with the new ID is the copy from an interrupted move."""
-    if not _is_same_certificate(current, existing):
+    if not is_same_certificate(current, existing):
         raise Conflict(
             f"a different certificate {existing.key} already exists: delete either {existing.key} or {current.key}"
         )

@@ -209,7 +209,8 @@ class CertificateReader:
         Raises CertificateNotFound, StorageUnavailable, StorageDenied.
         """
         id = self.resolve_id(id)
-        read_versions = await self._revocations.read_all_versions(id)
+        all_versions = await self._revocations.read_all_versions(id)
+        read_versions = [version for version in all_versions if not version.is_predecessor]
         if not read_versions:
             raise CertificateNotFound(id.key)
         current_serial = read_versions[0].info.serial

@@ -16,12 +16,14 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     is_server_certificate,
 )
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, InvalidRequest, Unavailable
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificate_store.archive import ArchivedCertificate
 from acme_manager.services.certificate_store.archiver import CertificateArchiver
+from acme_manager.services.certificate_store.predecessors import select_archived_versions
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
@@ -83,12 +85,11 @@ class RestorationService:
     ) -> StoredCertificate:
         archived = await self._select(id, caller, deletion_id, new_name)
         original = archived.stored.certificate
-        restored = replace(original, name=new_name or original.name)
-        is_renamed = restored.key != original.key
         is_at_former_path = await self.archiver.is_at_former_path(archived)
+        uid = self._choose_uid(archived, is_at_former_path=is_at_former_path)
+        restored = replace(original, name=new_name or original.name, uid=uid)
+        is_renamed = restored.key != original.key
         check_token_may_modify(caller, original)
-        if not is_at_former_path:  # a host's token may be bound to the ID because of a later certificate
-            check_token_may_modify(attrs.evolve(caller, certificates=()), original)
         if self.archiver.is_revoked(original):
             raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
         self._check_version(archived.stored)
@@ -117,8 +118,15 @@ class RestorationService:
                     else:
                         stored = await self._write_new_version(archived, restored, newest_version)
                 self.store.publish(stored)
-                await self._remove_from_archive(archived, restored.id)
+                await self._remove_from_archive(archived, stored.certificate)
         return stored
+
+    def _choose_uid(self, archived: ArchivedCertificate, *, is_at_former_path: bool) -> str:
+        """Return the UID of a restored certificate. The UID that an ID implies belongs to the ID's last holder."""
+        original = archived.stored.certificate
+        if original.uid or self.deps.ring.get_data_format() < formats.OBJECT_IDENTITIES:
+            return original.uid
+        return original.ref.uid if is_at_former_path else archived.deletion_id
 
     async def finish_interrupted(self, move: PendingMove) -> None:
         """Complete a restore that has left the restored certificate in the archive."""
@@ -131,15 +139,15 @@ class RestorationService:
         for archived in await self.archiver.archive.find(source_id):
             is_restored = archived.is_version_of(replace(stored.certificate, name=source_id.name))
             if is_restored and archived.deletion_id == move.deletion_id:
-                await self._remove_from_archive(archived, stored.certificate.id)
+                await self._remove_from_archive(archived, stored.certificate)
 
-    async def _remove_from_archive(self, archived: ArchivedCertificate, new_id: CertificateId) -> None:
+    async def _remove_from_archive(self, archived: ArchivedCertificate, restored: Certificate) -> None:
         original = archived.stored.certificate
-        if new_id.key != original.key:
-            await self._detach_from_former_id(archived, new_id)
-        else:
+        if restored.ref != original.ref:
+            await self._move_versions(archived, restored)
+        if restored.key == original.key:
             with suppress(Unavailable, InvalidRequest):  # the copy expires with the certificate
-                await self.revocations.unrevoked.remove_copy(new_id, normalize_serial(original.serial))
+                await self.revocations.unrevoked.remove_copy(restored.id, normalize_serial(original.serial))
         await self.archiver.archive.discard(original)
 
     async def _select(self, id: CertificateId, caller: Token, deletion_id: str, new_name: str) -> ArchivedCertificate:
@@ -190,16 +198,15 @@ class RestorationService:
         stored = attrs.evolve(archived.stored, certificate=certificate, issued="")
         return await self.store.write(stored, expected=newest_version)
 
-    async def _detach_from_former_id(self, archived: ArchivedCertificate, new_id: CertificateId) -> None:
-        """Leave nothing under the former ID that could restore or revoke the certificate."""
+    async def _move_versions(self, archived: ArchivedCertificate, restored: Certificate) -> None:
+        """Leave nothing under the former ID or UID that could restore or revoke the certificate."""
         original = archived.stored.certificate
         versions = await self.revocations.read_all_versions(original.id)
-        successor = self.deps.state.certificates.get(original.key)
-        own_serials = archived.serials
-        if successor is not None:  # records of earlier releases can list other certificates that had the ID
-            own_serials -= {normalize_serial(successor.serial)}
-        own_versions = [version for version in versions if version.info.serial in own_serials]
-        await self.revocations.move_copies(own_versions, new_id, [normalize_serial(original.serial)])
+        is_id_taken = self.store.exists(original.id)
+        own_versions = select_archived_versions(archived, versions, is_id_taken=is_id_taken)
+        await self.revocations.move_copies(own_versions, restored, [normalize_serial(original.serial)])
+        if restored.key == original.key:
+            return
         is_at_former_path = await self.archiver.is_at_former_path(archived)
         if is_at_former_path and not any(version.has_foreign_fields for version in versions):
             await self.store.purge(original.id)

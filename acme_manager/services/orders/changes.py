@@ -60,6 +60,7 @@ def normalize_for_comparison(requested: Certificate) -> Certificate:
         acme_client="",
         acme_replaces="",
         acme_not_after=0,
+        uid="",
     )
 
 

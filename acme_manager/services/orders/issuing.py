@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from acme_manager.config.plugins import HOOK
 from acme_manager.dns.solver import Dns01Solver
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.identity import choose_uid
 from acme_manager.domain.certificates.keys import (
     compute_effective_expiry,
     create_csr,
@@ -485,6 +486,7 @@ class IssuanceService:
         *,
         ca: str = "",
         primary_ca: str = "",
+        current: StoredCertificate | None = None,
     ) -> StoredCertificate:
         """Return the record to store for a completed order. By default, the certificate has just been issued."""
         requested = record.certificate
@@ -512,7 +514,9 @@ class IssuanceService:
             record.applied_operation_ids,
             is_first_version=not record.expected,
         )
-        certificate = replace(certificate, issued_at=effective_issued_at)
+        replaced = current.certificate if current else self.deps.state.certificates.get(requested.key)
+        uid = choose_uid(certificate, replaced, self.deps.ring.get_data_format())
+        certificate = replace(certificate, issued_at=effective_issued_at, uid=uid)
         due = compute_renewal_date(certificate, self.deps.context.settings.common.cert_days_renewal)
         return StoredCertificate(
             certificate=replace(certificate, renewal_date=due),
@@ -531,7 +535,7 @@ class IssuanceService:
         build_version = partial(
             self.build_stored_certificate, issued=accepted.issued, ca=accepted.ca, primary_ca=accepted.primary_ca
         )
-        stored = build_version(record)
+        stored = build_version(record, current=order.current)
         with acting_for(change or record.origin):
             self.audit.record_issuance(stored, record.origin, record.reason)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
@@ -542,7 +546,7 @@ class IssuanceService:
             await self.deps.ring.confirm_leadership()
             current, version = await self.store.read_version(id)
             edited = await self._merge_metadata_edits(record, current, version) if current is not None else None
-            return build_version(edited or record), version
+            return build_version(edited or record, current=current), version
 
         def spool_and_notify_callers(error: Exception) -> None:
             self.spool.save(id, url, chain)

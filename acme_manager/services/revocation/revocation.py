@@ -21,7 +21,9 @@ from acme_manager.domain.certificates.certificate import (
     CertificateId,
     StoredCertificate,
 )
+from acme_manager.domain.certificates.identity import is_replacement
 from acme_manager.domain.certificates.issued import IssuedCertificate, attach_previous_certificates
+from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
@@ -42,6 +44,7 @@ from acme_manager.services.certificate_store.archive import (
     CertificateArchive,
 )
 from acme_manager.services.certificate_store.archiver import CertificateArchiver
+from acme_manager.services.certificate_store.predecessors import PathHistory
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
     CertificateVersionStore,
@@ -134,7 +137,8 @@ class RevocationService:
     async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return all versions, newest first, followed by the record's other certificates that are still valid.
 
-        Raises StorageUnavailable, StorageDenied.
+        The versions of deleted certificates that had the ID are included, and marked with `is_predecessor`. Raises
+        StorageUnavailable, StorageDenied.
         """
         copies = {copy.info.serial: copy for copy in await self.unrevoked.list_valid_copies(id)}
         stored_versions = await self.versions.read_all_versions(id)
@@ -147,7 +151,13 @@ class RevocationService:
         versions = [_fill_in_from_copy(version, by_number.get(version.info.version)) for version in stored_versions]
         listed_serials = {version.info.serial for version in versions}
         versions += [version for serial, version in existing.items() if serial not in listed_serials]
-        return [attrs.evolve(version, has_copy=version.info.serial in copies) for version in versions]
+        versions = [attrs.evolve(version, has_copy=version.info.serial in copies) for version in versions]
+        history = PathHistory(id=id, in_storage=stored_versions, copies=copies, versions=versions)
+        return await history.mark_predecessors(self.deps.state.certificates.get(id.key), self.archiver.archive)
+
+    async def read_own_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
+        """Return the accessible versions of the last certificate that had an ID. Raises StorageUnavailable."""
+        return [version for version in await self._read_accessible_versions(id) if not version.is_predecessor]
 
     async def find_by_serial(self, serial: str, candidate_ids: Iterable[CertificateId]) -> Sequence[LoadedVersion]:
         """As the leader, find a serial number among the versions of these certificates, or else among all copies.
@@ -174,7 +184,7 @@ class RevocationService:
         With `spare_clients`, skip the certificates that ACME clients may still use, and return their serial numbers.
         `leaked_serial` is never skipped, since its key is compromised. Raises StorageUnavailable, NotLeader, NoQuorum.
         """
-        versions = await self._read_accessible_versions(id)
+        versions = await self.read_own_versions(id)
         current_serial = versions[0].info.serial if versions else ""
         old_serials = {
             version.info.serial for version in versions if max_version is None or version.info.version <= max_version
@@ -185,6 +195,7 @@ class RevocationService:
             else frozenset[str]()
         )
         to_revoke = [version for version in versions if version.info.serial in old_serials - skipped_serials]
+        to_revoke += await self.find_compromised_predecessors(id, to_revoke, reason)
         await self._revoke_or_queue(id, to_revoke, reason)
         await self.versions.destroy_versions(id, to_revoke)
         return skipped_serials
@@ -194,24 +205,41 @@ class RevocationService:
 
         Raises StorageUnavailable, NotLeader, NoQuorum.
         """
-        versions = await self._read_accessible_versions(id)
+        versions = await self.read_own_versions(id)
         current_serial = versions[0].info.serial if versions else ""
         selected = [version for version in versions if version.info.serial in serials - {current_serial}]
         await self._revoke_or_queue(id, [version for version in selected if not version.info.unrevoked], reason)
         await self.versions.destroy_versions(id, selected)
-        still_valid = {
-            version.info.serial for version in await self._read_accessible_versions(id) if version.info.valid
-        }
+        still_valid = {version.info.serial for version in await self.read_own_versions(id) if version.info.valid}
         return not serials <= still_valid
 
-    async def revoke_all_versions(self, id: CertificateId, reason: int | None) -> Sequence[LoadedVersion]:
-        """Revoke all versions of a certificate, and return them so that the caller can destroy them.
+    async def find_compromised_predecessors(
+        self, id: CertificateId, revoked: Sequence[LoadedVersion], reason: int | None
+    ) -> Sequence[LoadedVersion]:
+        """Return the versions of deleted certificates that a key compromise of the `revoked` versions includes.
 
-        If the current version can't be revoked, this raises the error of Revoker.revoke and does nothing else.
+        Such a version has the same key, or the hosts of its replacement may still have its key.
         """
-        versions = await self._read_accessible_versions(id)
-        if not versions:
+        if reason != RevocationReason.keyCompromise:
             return ()
+        compromised = [version.stored for version in revoked if version.stored and version.info.serial]
+        public_keys = {extract_leaf_public_key(stored.cert) for stored in compromised}
+        included = []
+        for version in await self._read_accessible_versions(id):
+            if version.is_predecessor and version.info.valid and version.stored is not None:
+                deleted = version.stored.certificate
+                is_replaced = any(is_replacement(stored.certificate, deleted) for stored in compromised)
+                if is_replaced or extract_leaf_public_key(version.stored.cert) in public_keys:
+                    included.append(version)
+        return included
+
+    async def revoke_versions(self, id: CertificateId, versions: Sequence[LoadedVersion], reason: int | None) -> None:
+        """Revoke versions, which the caller then destroys.
+
+        If the first version can't be revoked, this raises the error of Revoker.revoke and does nothing else.
+        """
+        if not versions:
+            return
         current, *others = versions
         if current.stored is not None:
             await self.revoker.revoke(current.stored, reason)
@@ -225,36 +253,36 @@ class RevocationService:
         await self._revoke_or_queue(
             id, [version for version in others if version.info.serial != current.info.serial], reason
         )
-        return versions
 
     async def save_copies_for_revocation(self, id: CertificateId, *, include_current: bool) -> None:
         """Save copies of a certificate's valid versions, so that they can still be revoked after their removal.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        versions = await self._read_accessible_versions(id)
+        versions = await self.read_own_versions(id)
         for version in versions:
             if include_current or version.info.serial != versions[0].info.serial:
                 await self._save_copy_if_needed(version)
 
     async def move_copies(
-        self, versions: Iterable[LoadedVersion], new_id: CertificateId, serials_in_record: Container[str]
+        self, versions: Iterable[LoadedVersion], target: Certificate, serials_in_record: Container[str]
     ) -> None:
-        """Move the data needed to revoke these versions to another ID, whose record lists `serials_in_record`.
+        """Move the data needed to revoke these versions to the record `target`, which lists `serials_in_record`.
 
         Raises StorageUnavailable, StorageDenied.
         """
+        new_id = target.id
         for version in versions:
             if version.stored is None or version.info.unrevoked or not version.info.valid:
                 continue
             if version.info.serial not in serials_in_record:
-                moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name)
+                moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name, uid=target.uid)
                 if not new_id.name:  # an earlier version may have another domain, which would give another ID
                     moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
                 await self.unrevoked.save_copy(
-                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
+                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved)), overwrite=True
                 )
-            if version.has_copy:
+            if version.has_copy and version.stored.certificate.key != target.key:
                 await self.unrevoked.remove_copy(version.stored.certificate.id, version.info.serial)
 
     async def attach_other_certificates(
@@ -279,7 +307,7 @@ class RevocationService:
                 destroyed_numbers = await self.versions.list_destroyed_versions(id)
                 earlier = [version for version in earlier if version.info.version not in destroyed_numbers]
             if current.stored is not None and not current.stored.issued and newest_version > 1:
-                earlier = [version for version in await self._read_accessible_versions(id) if not version.has_copy]
+                earlier = [version for version in await self.read_own_versions(id) if not version.has_copy]
             valid_by_serial = {version.info.serial: version for version in (*earlier, current) if version.info.valid}
             valid_by_serial.pop(normalize_serial(new_record.certificate.serial), None)
             version_by_issued = {
@@ -442,9 +470,9 @@ class UnrevokedCertificates:
             alerted_as="revocation",
         )
 
-    async def save_copy(self, version: LoadedVersion) -> None:
+    async def save_copy(self, version: LoadedVersion, *, overwrite: bool = False) -> None:
         """As the leader, save a copy of a certificate whose version is about to be removed without revocation."""
-        if self._copy_key(version) not in self._schedule:
+        if overwrite or self._copy_key(version) not in self._schedule:
             key = await self._write_copy(version)
             self._schedule[key] = self._check_at_expiry(version.info)
 

@@ -87,7 +87,9 @@ class VersionSearch:
         with coverage.limit_storage_step(self._removed_names.subject):
             for key in candidate_keys:
                 current = self._deps.state.certificates.get(key)
-                versions = await (self._read_accessible_history(key) if current else self._read_valid_copies(key))
+                versions = [
+                    version for version in await self._read_accessible_history(key) if not version.is_predecessor
+                ]
                 latest = current or _get_latest_record(versions)
                 if latest is None or not access.covers(latest):
                     continue
@@ -130,7 +132,7 @@ class VersionSearch:
         for version in await self._read_accessible_history(key):
             if version.stored is None or identifiers.isdisjoint(collect_identifiers(version.stored)):
                 continue
-            current = self._deps.state.certificates.get(key)
+            current = None if version.is_predecessor else self._deps.state.certificates.get(key)
             match = VersionMatch(
                 record=current or version.stored.certificate,
                 serial=version.info.serial,

@@ -214,9 +214,7 @@ class CertificateAccessIndex:
         if not access.is_restricted:
             return self._certificates.records_of_owner(owner)
         if access.keys:
-            return [
-                certificate for key in sorted(access.keys) if (certificate := self._certificates.get(key)) is not None
-            ]
+            return list(filter(access.covers, filter(None, map(self._certificates.get, sorted(access.keys)))))
         if access in self._broad_matches:
             return self._broad_matches[access][:]
         if "" in endings:

@@ -68,7 +68,7 @@ def other_store(world: World) -> CertificateStore:
         world.state,
         "certificates",
         with_others,
-        world.services.access.host_token_binder.unbind_reused_certificate_key,
+        world.services.access.host_token_binder.bind_replacement,
         world.removal.revocations.archiver.archive_before_reuse,
     )
 

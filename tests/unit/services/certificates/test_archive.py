@@ -99,11 +99,9 @@ class Model:
         await world.certificates.change_labels(id, [f"n={self.rng.random()}"], [])
 
     async def revoke(self, world: World, id: CertificateId) -> None:
-        """Revoke a certificate, which includes the valid deleted certificates with its ID, and no others."""
+        """Revoke a certificate. The deleted certificates with its ID stay valid."""
         await world.removal.delete(id, revoke=True)
         del self.current[id]
-        revoked = {cert for cert, _ in world.ca.revoked}
-        self.deleted = [entry for entry in self.deleted if entry.id != id or entry.stored.cert not in revoked]
 
     async def restore(self, world: World, entry: Deleted, new_name: str) -> None:
         target = replace(entry.id, name=new_name or entry.id.name)
@@ -129,6 +127,7 @@ class Model:
         for id, expected in self.current.items():
             stored = await world.certificates.get(id)
             assert (stored.cert, stored.private_key) == (expected.cert, expected.private_key)
+            assert stored.certificate.uid == expected.certificate.uid
         needed = [*self.current.values(), *(entry.stored for entry in self.deleted)]
         assert {cert for cert, _ in world.ca.revoked}.isdisjoint(stored.cert for stored in needed)
         serials = {list_current_and_previous_serials(stored.certificate)[0] for stored in needed}

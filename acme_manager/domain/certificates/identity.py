@@ -1,0 +1,52 @@
+"""The permanent identity of certificates. See docs/internals/identities.md."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, generate_uid, resolve_uid
+
+
+def choose_uid(new_version: Certificate, current: Certificate | None, data_format: int) -> str:
+    """Return the UID to store with an issued or imported version. `current` is the certificate that has the ID."""
+    if current is not None:
+        return current.uid
+    if data_format < formats.OBJECT_IDENTITIES:
+        return ""
+    if new_version.imported:  # the same file can be imported many times
+        return generate_uid()
+    # A leader that resumes the order must choose the UID that the audit log already has.
+    return derive_uid(f"{new_version.key}/{new_version.leaf_sha256}")
+
+
+def derive_uid(key: str) -> str:
+    """Return the UID of the certificate with this key, if its record stores none."""
+    return resolve_uid(ObjectKind.CERTIFICATE, key, "")
+
+
+def has_derived_uid(certificate: Certificate) -> bool:
+    """Return True for a certificate from before format 27 that has the same ID as then."""
+    return certificate.ref.uid == derive_uid(certificate.key)
+
+
+def with_stored_uid(certificate: Certificate, data_format: int) -> Certificate:
+    """Return a record whose UID no longer depends on its ID, if the data format allows that."""
+    return replace(certificate, uid=certificate.ref.uid) if data_format >= formats.OBJECT_IDENTITIES else certificate
+
+
+def is_same_certificate(first: Certificate, second: Certificate) -> bool:
+    """Return True if two records are of one certificate, whatever their IDs. Without UIDs, a common version decides."""
+    if first.uid and second.uid:
+        return first.uid == second.uid
+    return not set(list_current_and_previous_serials(first)).isdisjoint(list_current_and_previous_serials(second))
+
+
+def is_replacement(successor: Certificate, deleted: Certificate) -> bool:
+    """Return True if a certificate has the ID, the issuer and all names of a deleted certificate."""
+    deleted_names = collect_certificate_names(deleted.domain, deleted.san)
+    has_all_names = deleted_names <= collect_certificate_names(successor.domain, successor.san)
+    return has_all_names and (successor.key, successor.issuer) == (deleted.key, deleted.issuer)
