@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 from typing import Any
 
 import attrs
@@ -170,6 +170,8 @@ class IssuanceAttemptLog:
         outcome = INTERRUPTED
         if request is not None:
             record |= _request_fields_if_small(request)
+            # All other attempts belong to a deleted certificate that had the ID.
+            attempt.earlier[:] = takewhile(_is_unsuccessful_first_order, attempt.earlier)
         try:
             yield
             outcome = success_outcome
@@ -431,6 +433,10 @@ def _request_fields_if_small(certificate: Certificate) -> dict[str, Any]:
     """Return the attempt's `request` field for a certificate, or nothing if it would be too large."""
     request = certificate_to_json(certificate)
     return {"request": request} if len(msgspec.json.encode([request])) < _MAX_ENTRY_BYTES // 2 else {}
+
+
+def _is_unsuccessful_first_order(attempt: Mapping[str, Any]) -> bool:
+    return attempt.get("outcome") in {FAILED, INTERRUPTED} and not attempt.get(PREVIOUS_SERIAL)
 
 
 def _is_failed_request(attempt: Mapping[str, Any]) -> bool:

@@ -220,6 +220,7 @@ class CertificateMoves:
             async with self.pending_moves.record(PendingMove(source=old_id.key, target=new_id.key)):
                 if existing is None or existing.certificate.issued_at < current.issued_at:
                     moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
+                    self.issuing.attempts.delete_attempts(new_id)  # of a deleted certificate
                     await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
                 else:
                     moved = existing.certificate

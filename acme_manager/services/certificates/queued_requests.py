@@ -208,8 +208,11 @@ class ApprovalRequestQueue:
 
     async def _submit_or_discard(self, queued: QueuedRequest) -> None:
         statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
-        exists = self._deps.state.certificates.get(queued.certificate_id.key) is not None
-        obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted
+        current = self._deps.state.certificates.get(queued.certificate_id.key)
+        if queued.edited:
+            obsolete = current is None or current.ref != certificate_from_json(queued.edited).ref
+        else:
+            obsolete = current is not None
         # A denial can be reversed.
         can_be_approved = statuses <= {
             ApprovalStatus.PENDING,

@@ -196,6 +196,7 @@ class RestorationService:
         """Store a certificate from the archive. Its earlier versions stay revocable through their copies."""
         certificate = replace(restored, updated_at=to_unix_milliseconds(self.deps.clock.now()), others="")
         stored = attrs.evolve(archived.stored, certificate=certificate, issued="")
+        self.removal.issuing.attempts.delete_attempts(restored.id)  # of another certificate
         return await self.store.write(stored, expected=newest_version)
 
     async def _move_versions(self, archived: ArchivedCertificate, restored: Certificate) -> None:

@@ -152,6 +152,7 @@ def _apply_rights(token: Token, scope: Sequence[Scope], domains: Sequence[str], 
         domains=tuple(domains),
         issuers=tuple(issuers),
         certificates=token.certificates if has_same_patterns else (),
+        certificate_uids=token.certificate_uids if has_same_patterns else (),
         limits_reading=token.limits_reading or not token.has_restrictions,
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 import re
 
 import attrs
@@ -12,6 +13,7 @@ from acme_manager.domain.access.session import LoginPermissions
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.fakes.storage import MemoryStorage
+from tests.unit.access.certificate_model import CertificateModel
 from tests.unit.acme_server.world import Client
 from tests.unit.api.world import ADMIN, Api
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
@@ -76,6 +78,7 @@ class Backup:
     content: bytes
     site_fields: dict
     credential_fields: dict
+    parts: dict
 
 
 class Site:
@@ -99,6 +102,8 @@ class Site:
         self.accounts = []
         self.commands = []
         self.browsers = {}
+        # Each part models one kind of named object, and takes steps of its own.
+        self.parts = [CertificateModel(self, random.Random(rng.random()))]
 
     async def connect(self, acme_site):
         """Continue on a node that has just started."""
@@ -117,6 +122,8 @@ class Site:
             await self.log_in(name)
 
     async def prepare(self):
+        for part in self.parts:
+            await part.prepare()
         await self.save_team()
         await self.administer("PUT", "/team/security", {"protected_names": [PROTECTED_CERTIFICATE["domain"]]})
         agent_request = {**AGENT_CERTIFICATE, "csr": csr_for(AGENT_CERTIFICATE["domain"])}
@@ -262,6 +269,7 @@ class Site:
             await create_backup_bytes(self.storage, STORAGE_PREFIXES),
             {name: getattr(self, name) for name in site_fields},
             {credential: attrs.asdict(credential, recurse=False) for credential in credentials},
+            {part: part.back_up() for part in self.parts},
         )
 
     async def restore(self):
@@ -275,6 +283,8 @@ class Site:
             account.has_ended = True
         for command in self.commands:
             command.is_open = False
+        for part, state in self.backup.parts.items():
+            part.restore(state)
         vars(self).update(self.backup.site_fields)
         for credential, fields in self.backup.credential_fields.items():
             for name, value in fields.items():
@@ -286,6 +296,7 @@ class Site:
     async def review_restore(self):
         valid_ids = {token.id for token in self.valid_tokens}
         valid_ids.update(host.token_id for host in self.hosts if not host.is_revoked)
+        valid_ids.update(*(part.token_ids for part in self.parts))
         review = await self.administer("GET", "/restore-review")
         assert {token["id"] for token in review["tokens"]} == valid_ids
         await self.administer("POST", "/restore-review/complete")

@@ -1,4 +1,4 @@
-"""Random changes to tokens, teams, users and storage never let a credential obtain more than a model allows.
+"""Random changes to tokens, users, named objects and storage never give a credential more than a model allows.
 
 The issuer is restricted. After every step, each credential that ever existed tries to obtain a key from the issuer.
 """
@@ -26,6 +26,9 @@ async def test_credentials_obtain_exactly_what_the_model_allows(seed):
             await (site.prepare() if steps_left == STEPS else site.review_restore())
             while steps_left and site.storage is storage:
                 await site.check_all_credentials()
+                for part in site.parts:
+                    await part.take_step()
+                    await part.check()
                 step = site.rng.choice(site.list_possible_steps())
                 print(step.__name__)  # noqa: T201 shown after a failure
                 await step()

@@ -75,7 +75,8 @@ async def test_actor_filter_finds_the_revocations_of_a_bulk_operation() -> None:
         await call(api, "POST", "operations/renew", json={"ari": True})
         (operation,) = api.world.state.open_operations
         with acting_for(describe_operation_origin(operation)):
-            await api.world.removal.revocations.revoke_all_versions(CertificateId("alice", "test", "a.example"), None)
+            stored = await api.world.certificates.get(CertificateId("alice", "test", "a.example"))
+            await api.world.removal.revocations.revoker.revoke(stored)
         assert [(entry["action"], entry["actor_name"]) for entry in await entries(api, "?actor=API+key")] == [
             ("certificate.revoke", "this server for API key"),
             ("operation.start", "API key"),

@@ -39,6 +39,7 @@ class Version:
     leaf: x509.Certificate
     state: str  # current, replaced, archived, revoked or discovered
     hosts: list[str] = attrs.field(factory=list)
+    identity: object = attrs.field(factory=object)  # shared by the versions of one certificate
 
 
 @attrs.frozen
@@ -93,14 +94,15 @@ class Model:
             case "renew":
                 leaf = await renew(self.api, current.domain, current.owner)
                 current.state = "replaced"
-                self.versions.append(Version(current.owner, current.domain, leaf, "current"))
+                self.versions.append(Version(current.owner, current.domain, leaf, "current", identity=current.identity))
             case "delete":
                 await call(self.api, "DELETE", path)
                 current.state = "archived"
             case "revoke":
                 await call(self.api, "DELETE", f"{path}&revoke=true")
-                for version in self.select(current.owner, current.domain, "current", "replaced", "archived"):
-                    version.state = "revoked"
+                for version in self.versions:
+                    if version.identity is current.identity:
+                        version.state = "revoked"
             case "install":
                 installed = {
                     "issuer": "test",
@@ -119,7 +121,7 @@ class Model:
             return version.state
         if version.state == "archived" and caller.may_read:
             return "deleted"
-        if self.select(version.owner, version.domain, "current"):
+        if any(other.identity is version.identity and other.state == "current" for other in self.versions):
             return "earlier"
         return "deleted" if caller.may_read else None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any
-from unittest.mock import ANY
 
 import attrs
 import pytest
@@ -84,20 +83,6 @@ async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> 
         )
         with pytest.raises(CertificateNotFound):
             await world.removal.delete(EXAMPLE, revoke=True, caller=ALICE)
-
-
-async def test_deleted_version_of_a_recreated_certificate_is_revoked_too() -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        await world.removal.delete(EXAMPLE, revoke=False)
-        second = await world.certificates.request(ALICE, certificate_params())
-        assert await list_valid_versions(world) == [2, 1]
-        await world.certificates.update(ALICE, certificate_params(revoke=True))
-        assert (world.ca.revoked, await list_valid_versions(world)) == (
-            [(first.cert, RevocationReason.superseded)],
-            [2],
-        )
-        assert await world.certificates.get(EXAMPLE) == attrs.evolve(second, certificate=ANY)
 
 
 @pytest.mark.parametrize("changes", [{"san": "shop.example.com"}, {}])
