@@ -34,6 +34,7 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.cluster.copy_mode import TEST_COPY_NOTICE
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import make_flag_error
 from acme_manager.http_server.app import ApiLimits
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, LeaderForwarder, open_leader_forwarder
@@ -284,7 +285,9 @@ async def run_server_until_signal(
 
 def _audit_snapshot(audit: AuditLog, file: Path) -> None:
     """Record in the audit log that embedded storage has saved a snapshot."""
-    audit.record_action(actor=SYSTEM_ACTOR, action="storage.snapshot", object=str(file))
+    audit.record_action(
+        actor=SYSTEM_ACTOR, action="storage.snapshot", subject=Ref(kind=ObjectKind.FILE, name=str(file))
+    )
 
 
 async def run_node(context: NodeContext, stopping: trio.Event, on_started: Callable[[RunningServer], None]) -> None:

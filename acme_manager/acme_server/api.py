@@ -26,6 +26,7 @@ from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.token import Token, remove_issuer_grants
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -181,7 +182,7 @@ def _authorize_token_access(token_id: str) -> Token:
     else:
         require_api_key()
         token = current_services().access.tokens.get_token(token_id)
-    request.audit_object = token.id
+    request.set_audit_subject(token)
     return token
 
 
@@ -299,7 +300,7 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     """
     request = current_request()
     acme = current_acme_server()
-    request.audit_object = account_id
+    request.set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=account_id))
     pending_account = get_pending_account(account_id)
     token = current_services().access.tokens.get_token(token_id)
     permissions = {
@@ -319,7 +320,7 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
 def deny_pending_account(account_id: str, reason: str) -> None:
     """Deny a pending account, and audit the reason. Raises InvalidRequest, NotFound, NotLeader, NoQuorum."""
     request = current_request()
-    request.audit_object = account_id
+    request.set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=account_id))
     reason = parse_decision_reason(reason)
     denied_account = current_acme_server().accounts.pending.deny_account(account_id)
     # The reason comes first, so that a long client name can't push it out of the entry.

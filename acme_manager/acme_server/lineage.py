@@ -275,7 +275,7 @@ class SupersededCertificateCleaner:
         for old, new in superseded:
             with (
                 suppress(CertificateNotFound, EditConflict),
-                record_system_change(self.services.audit, DELETE_ACTION, old.key, f"superseded by {new.key}"),
+                record_system_change(self.services.audit, DELETE_ACTION, old, f"superseded by {new.key}"),
             ):
                 await self.services.certificates.deletion.delete(old.id, revoke=False, versions=(old.version,))
                 _log.info(

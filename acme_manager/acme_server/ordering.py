@@ -495,7 +495,7 @@ class AcmeOrderProcessor:
             self._order_service.services.audit.record_action(
                 action=FINALIZE_ORDER_ACTION,
                 actor=ACME_ACCOUNT_ACTOR_PREFIX + order.account,
-                owner=CertificateId.from_key(order.certificate).owner,
+                subject=order.audit_subject,
                 status=502,
                 error=finished_order.error.detail,
                 **order.audit_fields,

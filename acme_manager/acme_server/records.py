@@ -12,9 +12,10 @@ import msgspec
 from acme_manager.acme_server.problems import StoredAcmeProblem
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import extract_csr_signed_content
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
 
@@ -90,11 +91,22 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return tuple(map(parse_identifier, self.names))
 
     @property
+    def audit_subject(self) -> Ref:
+        """The subject of an audit entry about the order. Only the CSR determines the ID of the certificate."""
+        if self.finalized_at:
+            owner = CertificateId.from_key(self.certificate).owner
+            return Ref(kind=ObjectKind.CERTIFICATE, name=self.certificate, owner=owner)
+        return Ref(kind=ObjectKind.ACME_ORDER, name=" ".join(self.names))
+
+    @property
     def audit_fields(self) -> dict[str, str]:
-        """The fields of an audit entry about the order. Only the CSR determines the ID of the certificate."""
-        names = " ".join(self.names)
-        object = self.certificate if self.finalized_at else names
-        return {"object": object, "names": names, "issuer": self.issuer, "detail": f"order: {self.id}"}
+        """The further fields of an audit entry about the order."""
+        return {
+            "names": " ".join(self.names),
+            "issuer": self.issuer,
+            "order_id": self.id,
+            "detail": f"order: {self.id}",
+        }
 
     @property
     def expires_at(self) -> int:

@@ -39,6 +39,7 @@ from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS, BulkO
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import get_metadata_for_serial
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
@@ -197,9 +198,12 @@ async def register_account(request: VerifiedAcmeRequest) -> Response:
     )
     http_request.owner = account.owner
     http_request.actor = format_audit_actor(account.id)
-    http_request.audit_object = f"token {account.token}" if account.token else account.id
+    if account.token:
+        http_request.set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=account.token))
+        http_request.purpose = current_services().access.tokens.get_actor_purpose(f"token {account.token}")
+    else:
+        http_request.set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=account.id))
     http_request.is_open_to_anonymous = not account.token
-    http_request.purpose = current_services().access.tokens.get_actor_purpose(http_request.audit_object)
     if not created:
         http_request.audit_action = None
     document = dict(build_account_object(acme, account))
@@ -278,7 +282,7 @@ async def list_account_orders(request: VerifiedAcmeRequest, id: str) -> Response
 @require_signature
 async def rotate_account_key(request: VerifiedAcmeRequest) -> Response:
     """Replace an account's key."""
-    current_request().audit_object = request.required_account.id
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=request.required_account.id))
     account = await AcmeAccountActions(current_acme_server()).rotate_account_key(request)
     return build_json_response(
         build_account_object(current_acme_server(), account),
@@ -295,7 +299,8 @@ async def rotate_account_key(request: VerifiedAcmeRequest) -> Response:
 @as_acme_endpoint
 async def create_order(issuer: str = "") -> Response:
     """Create an order. All names that the account's token allows are authorized immediately."""
-    current_request().audit_fields = {"object": "", "issuer": issuer}  # until the signature has been verified
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ACME_ORDER, name=""))  # until the signature is verified
+    current_request().audit_fields = {"issuer": issuer}
     return await _write_order_until_replicated(partial(_create_order_on_leader, issuer=issuer), AcmeOrderStatus.READY)
 
 
@@ -306,7 +311,8 @@ async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> 
     names = ""
     with suppress(AcmeProblem):  # `create_order` reports invalid names
         names = " ".join(name.value for name in parse_order_identifiers(request.required_payload.get("identifiers")))
-    current_request().audit_fields = {"object": names, "names": names, "issuer": issuer}
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ACME_ORDER, name=names))
+    current_request().audit_fields = {"names": names, "issuer": issuer}
     order = await current_acme_server().order_service.create_order(
         request.required_account,
         issuer and _resolve_issuer_name(issuer),
@@ -314,6 +320,7 @@ async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> 
         client=client,
         address=describe_client_address(),
     )
+    current_request().set_audit_subject(order.audit_subject)
     current_request().audit_fields = order.audit_fields
     current_request().changes_only_memory = True
     return _build_order_response(order, 201)
@@ -350,6 +357,7 @@ async def finalize_order(id: str) -> Response:
 async def _finalize_order_on_leader(request: VerifiedAcmeRequest, id: str) -> Response:
     order = await _require_own_order(request, id)
     csr = request.required_payload.get("csr")
+    current_request().set_audit_subject(order.audit_subject)
     current_request().audit_fields = order.audit_fields
     is_repeated = bool(order.finalized_at)
     order = await current_acme_server().order_service.finalize_order(
@@ -359,7 +367,7 @@ async def _finalize_order_on_leader(request: VerifiedAcmeRequest, id: str) -> Re
     if not is_repeated:
         current_services().audit.record_action(
             action=FINALIZE_ORDER_ACTION,
-            owner=CertificateId.from_key(order.certificate).owner,
+            subject=order.audit_subject,
             status=200,
             **order.audit_fields,
             **build_audit_origin(current_request(), current_services()).to_entry_fields(),
@@ -527,11 +535,12 @@ async def revoke_certificate(request: VerifiedAcmeRequest) -> Response:
         if request.account is None:
             http_request.actor = "holder of the certificate's private key"
         if http_request.owner in {"", certificate_id.owner}:  # an owner must not learn the IDs of other owners
-            http_request.audit_object = certificate_id.key
+            http_request.set_audit_subject(certificate_id)
 
-    http_request.audit_object = await current_acme_server().revocations.revoke_certificate(
+    revoked = await current_acme_server().revocations.revoke_certificate(
         request.required_payload, request.account, request.key, on_found=audit_target
     )
+    http_request.set_audit_subject(CertificateId.from_key(revoked))
     http_request.audit_detail = ""  # the revocation adds the serial number and the reason
     return Response(b"", 200)
 

@@ -20,9 +20,14 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
-from acme_manager.domain.audit.certificates import parse_recorded_certificate
-from acme_manager.domain.audit.entries import MAX_AUDIT_TEXT_CHARACTERS, AuditRecord, audit_entry_to_json
-from acme_manager.domain.audit.search import AuditSearchCriteria, parse_approval_decision
+from acme_manager.domain.audit.command_words import expand_action_filter
+from acme_manager.domain.audit.entries import (
+    MAX_AUDIT_TEXT_CHARACTERS,
+    TYPED_FIELDS,
+    AuditRecord,
+    audit_entry_to_public_json,
+)
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.audit.text import (
     AuditTextFilter,
     format_audit_actor,
@@ -31,7 +36,6 @@ from acme_manager.domain.audit.text import (
     get_silenced_alert_title,
 )
 from acme_manager.domain.bulk_operations.operation import normalize_serial, parse_rfc3339_to_milliseconds
-from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.text.search import parse_pasted_identifiers
@@ -42,6 +46,7 @@ from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.audit.history import restrict_to_history
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
+from acme_manager.services.audit.visibility import AuditVisibility
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_CONCURRENT_EXPORTS = 4  # per node; each export reads storage at full speed
@@ -170,36 +175,15 @@ def build_audit_search(
     """Return a search of the entries that the caller may see. Raises InvalidRequest.
 
     `token_names` has the names that the caller is shown instead of token IDs.
-
-    A limited token sees its own actions, the actions on certificates that are visible to the token, and the decisions
-    on its owner's approval requests for the token's names and issuers. For a certificate that no longer exists, the
-    names and the issuer in the entry decide.
     """
-    request = current_request()
-    is_visible = current_services().certificates.actions.is_visible
+    visibility = AuditVisibility(current_services().audit.subjects, access, current_request().actor)
     text_filter = AuditTextFilter(text=query.q, actor=query.actor, object=query.object, token_names=token_names or {})
-    actor = request.actor
-    exists = current_services().certificates.actions.exists
-
-    def is_removed_certificate_visible(entry: AuditRecord) -> bool:
-        if entry.owner == SERVER_OWNER or exists(entry.object):
-            return False
-        certificate = parse_recorded_certificate(entry)
-        return certificate is not None and access.covers(certificate)
-
-    def is_entry_visible(entry: AuditRecord) -> bool:
-        if not access.is_restricted or entry.actor == actor:
-            return True
-        decision = parse_approval_decision(entry, entry.owner)
-        if decision is None:
-            return is_visible(access, entry.object) or is_removed_certificate_visible(entry)
-        name, issuer = decision
-        return access.covers(Certificate(owner=entry.owner, issuer=issuer, domain=name))
-
     return AuditSearchCriteria(
         action=query.action,
         owner=access.owner,
-        seen=lambda entry: query.owner in {"", entry.owner} and text_filter.matches(entry) and is_entry_visible(entry),
+        seen=lambda entry: (
+            query.owner in {"", entry.owner} and text_filter.matches(entry) and visibility.includes(entry)
+        ),
         since=parse_rfc3339_to_milliseconds(query.since or "", "since"),
         until=parse_rfc3339_to_milliseconds(query.until or "", "until"),
     )
@@ -213,7 +197,10 @@ async def build_audit_search_with_history(
     if not query.history:
         return criteria
     visible = build_audit_search(access, AuditFilterQuery())
-    return await restrict_to_history(current_services().audit, criteria, visible, query.history)
+    audit = current_services().audit
+    current = audit.subjects.get_certificate(query.history)
+    uid = current.ref.uid if current is not None and access.covers(current) else ""
+    return await restrict_to_history(audit, criteria, visible, query.history, uid)
 
 
 def explain_missing_entries(
@@ -229,7 +216,7 @@ def explain_missing_entries(
     sentences = []
     action = criteria.action
     known_actions = {*AUDIT_ACTIONS, *(name.partition(".")[0] for name in AUDIT_ACTIONS)}
-    if action and action not in known_actions:
+    if action and not any(f"{name}.".startswith(expand_action_filter(action)) for name in AUDIT_ACTIONS):
         sentences.append('The action is unknown: "Audit events" in the manual lists all actions.')
         similar = difflib.get_close_matches(action[:MAX_AUDIT_TEXT_CHARACTERS].lower(), known_actions, n=1)
         if similar:
@@ -238,6 +225,11 @@ def explain_missing_entries(
         sentences.append("A history needs the certificate's full ID: OWNER/NAME or OWNER/ISSUER/DOMAIN.")
     if criteria.until and criteria.since > criteria.until:
         sentences.append("The period ends before it begins: swap its start and its end.")
+    elif criteria.until and criteria.since == criteria.until:
+        sentences.append(
+            "The period is empty, because it ends when it begins: a date means 00:00 UTC. To include the last day, "
+            "end the period on the next day, or use --through instead of --until."
+        )
     identifiers = parse_pasted_identifiers(query.q)
     serials = [entry.serial for entry in entries if entry.sha1 and normalize_serial(entry.sha1) in identifiers]
     if serials:
@@ -271,7 +263,7 @@ def build_audit_page_response(page: AuditPage, notice: str) -> AuditPageResponse
 def format_audit_entry(entry: AuditRecord) -> dict[str, Any]:
     """Convert an audit entry to its JSON object in the API."""
     alert_title = get_silenced_alert_title(entry)
-    return audit_entry_to_json(entry) | {
+    return audit_entry_to_public_json(entry) | {
         "at": format_rfc3339_milliseconds(entry.at),
         "event": format_audit_title(entry),
         "result": get_audit_result(entry)[1],
@@ -341,7 +333,8 @@ async def _stream_export_chunks(
     borrower = object()  # not the task: one task may start reading the stream, and another may close it
     _export_limiter.acquire_on_behalf_of_nowait(borrower)
     try:
-        columns = [*attrs.fields_dict(AuditRecord), "event", "result", "actor_name"]
+        columns = [name for name in attrs.fields_dict(AuditRecord) if name not in TYPED_FIELDS]
+        columns += ["event", "result", "actor_name"]
         columns.remove("decisive_write")  # no logged entry has this field
         if format is AuditExportFormat.CSV:
             yield csv_prefix.encode() + encode_csv_rows([columns])

@@ -10,7 +10,7 @@ import msgspec
 
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit.actions import TRANSFER_ACTION, TRANSFER_SOURCE_PREFIX, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.actions import TRANSFER_ACTION
 from acme_manager.domain.audit.changes import describe_field_changes, describe_list_change
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
@@ -20,6 +20,7 @@ from acme_manager.domain.bulk_operations.operation import (
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.http_server.requests.request import (
@@ -119,8 +120,7 @@ async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
         detail = describe_field_changes(_build_label_field(certificate.labels), _build_label_field(new_labels))
         services.audit.record_action(
             action="certificate.label",
-            owner=certificate.owner,
-            object=certificate.key,
+            subject=certificate,
             detail=redact_request_credentials(detail, request, services.access.tokens),
             status=200,
             **sender,
@@ -163,13 +163,7 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
     """
     request = current_request()
     sender = build_audit_sender_fields(request, current_services().cluster)
-
-    def audit_transfer(old_key: str, new_key: str) -> None:
-        for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + new_key), (new_key, TRANSFER_SOURCE_PREFIX + old_key)):
-            current_services().audit.record_action(
-                action=TRANSFER_ACTION, object=key, detail=detail, status=200, **sender
-            )
-
+    audit_transfer = partial(current_services().audit.record_move, TRANSFER_ACTION, status=200, **sender)
     if params.preview:
         request.audit_action = None
     result = await current_services().metadata_changes.transfer_certificates(params, audit_transfer)
@@ -200,7 +194,7 @@ async def start_bulk_operation_with_audit(
         f"over {params.days} days" if params.days else "",
         "as a drill" if operation.share else "",
     )
-    request.audit_object = operation.id
+    request.set_audit_subject(Ref(kind=ObjectKind.BULK_OPERATION, name=operation.id))
     summary = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
     request.audit_detail = "; ".join(filter(None, (summary, _describe_filters(params))))
     return operation, [token for token in readers if token not in tokens_to_revoke]

@@ -25,6 +25,7 @@ from acme_manager.domain.discovery.discovered import (
     extract_discovery_fields,
 )
 from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_timestamp
 from acme_manager.errors import AccessDenied
@@ -142,7 +143,7 @@ async def _find_certificate_to_change(viewer: Viewer, scope: Scope, certificate_
     is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
     access = CertificateAccessFilter(viewer.owner, viewer.names) if is_member else viewer.read_access
     discovered = await current_services().activity.discovery.get_discovered_certificate(access, certificate_id)
-    current_request().audit_object = discovered.about.names
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DISCOVERED_CERTIFICATE, name=discovered.about.names))
     viewer.require_scope(scope, viewer.owner, discovered.about.names)
     current_request().audit_fields = {
         "serial": discovered.about.serial,
@@ -219,9 +220,10 @@ def _audit_import(report: DiscoveryReport) -> None:
     ]
     names = format_audit_names(*(certificate["names"] for certificate in certificates))
     serials = {certificate["serial"] for certificate in certificates}
-    fields = {"object": names, "names": names}
+    fields = {"names": names}
     if len(certificates) == 1:
         fields |= {name: certificates[0][name] for name in ("serial", "sha256", "sha1")}
     request = current_request()
+    request.set_audit_subject(Ref(kind=ObjectKind.DISCOVERED_CERTIFICATE, name=names))
     request.audit_fields = fields
     request.set_audit_detail(describe_field_changes(None, {"certificates": str(len(report.found)), "serial": serials}))

@@ -23,6 +23,7 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificates.names import clean_pasted_name, parse_identifier
 from acme_manager.domain.health.condition import ConditionRemedy
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.alerts.grouping import CertificateProblemGroup, group_overview_problems
@@ -261,7 +262,7 @@ async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) 
     """Write a test record for a domain, wait until it is visible, and remove it. Raises InvalidRequest."""
     _, provider = split_challenge_type_and_provider(challenge)
     domain = parse_identifier(clean_pasted_name(pasted_domain)).base
-    current_request().audit_object = f"{provider}:{domain}"
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_ZONE, name=f"{provider}:{domain}"))
     if not provider:
         raise InvalidRequest("select the DNS provider to test", "provider")
     credentials = current_services().settings.config.dns_credentials.get(provider)
@@ -274,7 +275,7 @@ async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) 
 
 def record_dns_test(result: DnsTestResult, credentials: DnsCredentials | None) -> None:
     """Record a test's result for the audit log, and as the status of the tested credentials, if any."""
-    current_request().audit_object = f"{result.provider}:{result.domain}"
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_ZONE, name=f"{result.provider}:{result.domain}"))
     current_request().failure = result.error
     if credentials is not None:
         current_services().issuer_settings.dns_status.record_test(credentials, result.domain, result.error)

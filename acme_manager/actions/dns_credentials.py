@@ -20,6 +20,7 @@ from acme_manager.config.stored_dns_credentials import (
     select_fields,
 )
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, SettingsTestFailed, StillStarting
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.impact.losses import CertificateLoss
@@ -102,7 +103,7 @@ async def save_dns_credentials_with_audit(
 
     With `keep_working`, raise SettingsTestFailed instead of replacing the fields with values that fail their test.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
     service = current_services().issuer_settings
     test = await _test_changed_fields(name, params) if keep_working else None
     losses: Mapping[str, CertificateLoss] = {}
@@ -138,7 +139,7 @@ async def _test_changed_fields(name: str, params: DnsCredentialsParams) -> DnsTe
 
 async def run_dns_credentials_test(name: str) -> DnsTestResult:
     """Write and remove a test record in the zones of the credentials. Raises NotFound, InvalidRequest."""
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
     credentials = _find_credentials(name)
     results = await _test_zones(credentials)
     for result in results:
@@ -186,7 +187,7 @@ async def analyze_dns_credentials_updates(updates: Sequence[DnsCredentialsUpdate
 
 async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -> None:
     """Delete stored credentials, and record their settings in the audit log. Raises NotFound, Conflict."""
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
     credentials = await current_services().issuer_settings.delete_dns_credentials(name, force=force)
     current_request().set_audit_detail(_describe_change(None, credentials))
 

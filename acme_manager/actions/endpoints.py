@@ -10,11 +10,13 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
 from acme_manager.domain.endpoints.status import EndpointStatus, split_monitorable_names
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import CertificateNotFound, InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -97,7 +99,7 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     """
     services = current_services().endpoints
     endpoint = parse_endpoint(attrs.evolve(params, owner=_resolve_owner(viewer, params.owner)))
-    current_request().audit_object = endpoint.qualified_title
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
     _authorize_save(viewer, endpoint)
     if endpoint.certificate:
         try:
@@ -132,7 +134,7 @@ async def monitor_certificate(
     """
     validate_field_sizes(params)
     certificate = find_certificate(viewer, params.certificate)
-    current_request().audit_object = certificate.key
+    current_request().set_audit_subject(certificate)
     if not 0 < params.port <= _MAX_PORT:
         raise InvalidRequest(f"'port' must be a number from 1 to {_MAX_PORT}", "port")
     hosts, skipped = split_monitorable_names(certificate)
@@ -176,7 +178,7 @@ async def remove_endpoint(viewer: Viewer, endpoint_id: str) -> None:
 
 def _find_endpoint_to_change(viewer: Viewer, scope: Scope, endpoint_id: str) -> MonitoredEndpoint:
     endpoint = find_endpoint(viewer, endpoint_id).endpoint
-    current_request().audit_object = endpoint.qualified_title
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
     _require_permission(viewer, scope, endpoint)
     return endpoint
 

@@ -10,6 +10,7 @@ import msgspec
 from acme_manager.config.model import ACME
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, is_server_certificate
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.get_started import ChecklistStep
@@ -132,6 +133,6 @@ def change_checklist_steps_with_audit(names: Sequence[str], *, is_dismissed: boo
         raise InvalidRequest(f"name one or more of the steps {', '.join(ChecklistStep)}", "steps")
     steps = [step for step in ChecklistStep if step in names]
     request = current_request()
-    request.audit_object = ", ".join(steps)
+    request.set_audit_subject(Ref(kind=ObjectKind.CHECKLIST_STEP, name=", ".join(steps)))
     request.audit_detail = "dismissed" if is_dismissed else "restored"
     current_services().dismissed_checklist_steps.update(steps, is_dismissed=is_dismissed)

@@ -16,6 +16,7 @@ from acme_manager.config.model import ACME, DnsCredentials, IssuerConfig
 from acme_manager.config.stored_issuer import IssuerParams, IssuerUpdateParams, apply_issuer_update, build_issuer_config
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, SettingsTestFailed, StillStarting
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
@@ -138,7 +139,7 @@ async def save_issuer_with_audit(
 
     With `keep_working`, raise SettingsTestFailed instead of losing EAB credentials to settings that fail their test.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     warnings: list[str] = []
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
     with suppress(InvalidRequest, Conflict, StillStarting):  # saving validates again, and needs no certificates
@@ -172,7 +173,7 @@ async def _replaces_hmac_of_registered_account(name: str, params: IssuerParams) 
 
 async def set_default_issuer_with_audit(name: str, *, is_default: bool) -> None:
     """Make an issuer the default, or end that, and describe the change in the audit log. Raises NotFound, Conflict."""
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     previous, current = await current_services().issuer_settings.set_default_issuer(name, is_default=is_default)
     changes = describe_field_changes({"default issuer": previous}, {"default issuer": current})
     current_request().set_audit_detail(changes or "nothing")
@@ -181,7 +182,7 @@ async def set_default_issuer_with_audit(name: str, *, is_default: bool) -> None:
 async def run_issuer_test(name: str) -> IssuerTestResult:
     """Run an issuer's health check now, which registers the ACME account if necessary. Raises NotFound."""
     services = current_services()
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     issuer = _find_issuer(name)
     if issuer.type != ACME:
         await services.private_cas.set_up_builtin_ca()
@@ -207,7 +208,7 @@ async def analyze_issuer_deletion(name: str, deleted_keys: Collection[str] = ())
 
 async def delete_issuer_with_audit(name: str, *, force: bool = False) -> None:
     """Delete a stored issuer, and record its settings in the audit log. Raises NotFound, Conflict."""
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     issuer = await current_services().issuer_settings.delete_issuer(name, force=force)
     current_request().set_audit_detail(_describe_change(None, issuer))
 

@@ -12,6 +12,7 @@ import msgspec
 from acme_manager.config.model import MIN_SEVERITIES, NotificationReceiver
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, describe_destination, guess_receiver_type
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.notifications.notifier import NotificationAttempt
@@ -86,7 +87,7 @@ async def find_receiver(name: str) -> NotificationReceiver:
 
 async def send_test_with_audit(name: str) -> NotificationAttempt:
     """Send a test notification, and return the result. Raises NotFound."""
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
     return await current_services().notifier.send_test_message(name, current_services().instance_id)
 
 
@@ -97,7 +98,7 @@ async def save_receiver_with_audit(
 
     `get_params` receives the current receiver. Raises the errors of `ReceiverStore.save_receiver`.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
     previous = None
 
     def build_receiver(current: StoredReceiver | None) -> StoredReceiver:
@@ -117,7 +118,7 @@ async def save_receiver_with_audit(
 
 async def delete_receiver_with_audit(name: str) -> None:
     """Delete a receiver, and record its settings in the audit log. Raises the errors of `ReceiverStore`."""
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
     receiver = await current_services().receivers.delete_receiver(name)
     current_services().notifier.forget_receiver(name)
     current_request().set_audit_detail(_describe_change(None, receiver))

@@ -7,6 +7,7 @@ import msgspec
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.private_ca.ca_hierarchy import find_root_certificates
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -52,7 +53,7 @@ class RootCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
 async def revoke_private_ca_certificate(issuer: str, params: PrivateCaRevokeParams) -> Revoked:
     """Revoke a certificate for an administrator, with an entry in the audit log."""
     request = current_request()
-    request.audit_object = issuer
+    request.set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=issuer))
     if bool(params.serial) == bool(params.certificate):
         raise InvalidRequest("give either the serial number or the certificate (PEM) to revoke, but not both", "serial")
     if params.certificate:
@@ -67,7 +68,7 @@ async def revoke_private_ca_certificate(issuer: str, params: PrivateCaRevokePara
 async def retire_root_with_audit(issuer: str, params: RetireRootParams) -> None:
     """Retire a root for an administrator, with an entry in the audit log."""
     request = current_request()
-    request.audit_object = issuer
+    request.set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=issuer))
     if params.lost:
         fingerprint = await current_services().private_cas.retire_lost_root(issuer, params.fingerprint)
         request.set_audit_detail(f"lost root {fingerprint}")

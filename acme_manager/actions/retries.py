@@ -46,7 +46,7 @@ async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateP
             renewed.append(case.id)
     request = current_request()
     if renewed:
-        request.audit_object = renewed[0].key
+        request.set_audit_subject(renewed[0])
         request.set_audit_detail(f"retried {len(renewed):,} renewals with the same error" if renewed[1:] else "")
     else:
         request.audit_action = None
@@ -89,7 +89,7 @@ async def _repeat_failed_request(viewer: Viewer, certificate_id: CertificateId) 
     await current_services().certificates.actions.begin_request(caller, CertificateParams(**fields))
     current_services().audit.record_action(
         action="certificate.request",
-        object=certificate_id.key,
+        subject=certificate_id,
         owner=certificate_id.owner,
         status=202,
         **build_audit_sender_fields(current_request(), current_services().cluster),

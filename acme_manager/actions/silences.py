@@ -28,6 +28,7 @@ from acme_manager.domain.alerts.silence import (
     parse_silence_duration,
     parse_silence_reason,
 )
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339, format_utc_time
 from acme_manager.errors import AdministratorsOnly, Conflict, MissingScope, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -158,7 +159,8 @@ async def silence_alert_with_audit(
         levels={subject.digest: subject.level for subject in subjects},
     )
     await services.access.tokens.reject_credentials_in_fields({"reason": (silence.reason,)})
-    request.audit_object = silence.id
+    request.set_audit_subject(Ref(kind=ObjectKind.SILENCE, name=silence.id))
+    request.audit_fields = {"alert_title": silence.title}
     request.set_audit_detail(f"until {format_utc_time(silence.expires_at)} ({silence.reason}): {silence.title}")
     await services.silencer.store.save(silence)
     return silence
@@ -172,8 +174,9 @@ async def end_silence_with_audit(viewer: Viewer, silence_id: str) -> None:
     silence = next((silence for silence in list_visible_silences(viewer) if silence.id == silence_id), None)
     if silence is None:
         raise NotFound(f"there is no silence '{silence_id[:40]}': it may have ended already")
-    current_request().audit_object = silence.id
+    current_request().set_audit_subject(Ref(kind=ObjectKind.SILENCE, name=silence.id))
     _require_silence_manager(viewer, silence.owner)
+    current_request().audit_fields = {"alert_title": silence.title}
     current_request().set_audit_detail(silence.title)
     await store.remove(silence.id)
 

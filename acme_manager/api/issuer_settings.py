@@ -18,6 +18,7 @@ from acme_manager.config.dns_provider_forms import DnsProviderForm
 from acme_manager.config.known_cas import KNOWN_CAS, KnownCa
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.config.stored_issuer import IssuerParams
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing
@@ -84,7 +85,7 @@ async def put_issuer(name: str) -> Response:
     The change applies to all nodes without a restart. The server then registers an account at the CA, and thereby
     accepts the CA's terms of service. Omitted fields other than `hmac` get their defaults.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     params = await read_json_body(IssuerParams, strict=True)
     issuer, is_new = await issuer_settings.save_issuer_with_audit(
         name, params, keep_working=parse_query(SaveSettingsQuery).keep_working
@@ -176,7 +177,7 @@ async def put_dns_credentials(name: str) -> Response:
     The change applies to all nodes without a restart. Omitted fields other than secrets and `owners` get their
     defaults. If certificates can no longer use the credentials, the response has an `impact`, and an alert is raised.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
     params = await read_json_body(DnsCredentialsParams, strict=True)
     if "owners" not in await read_sent_field_names():
         with suppress(NotFound):

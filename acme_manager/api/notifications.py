@@ -15,6 +15,7 @@ from acme_manager.actions.notifications import (
     save_receiver_with_audit,
     send_test_with_audit,
 )
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.http_server.forwarding.forward import (
     LEADER_TIMEOUT_SECONDS,
     runs_on_leader,
@@ -68,7 +69,7 @@ async def put_receiver(name: str) -> Response:
     An omitted `type`, `url` or `signing_secret` keeps its value. Other omitted fields get their defaults. The name has
     1 to 63 letters, digits, `.`, `_` and `-`.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
     params = await read_json_body(ReceiverParams, strict=True)
     receiver, is_new = await save_receiver_with_audit(name, lambda _current: params)
     return json_response(build_receiver_response(receiver), 201 if is_new else 200)

@@ -29,6 +29,7 @@ from acme_manager.config.load import load_config
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_go_duration
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
@@ -135,7 +136,7 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
                 _OFFLINE_ADVICE,
                 "api-key",
                 "api_key.replace",
-                _get_key_display_name(old_key),
+                Ref(kind=ObjectKind.API_KEY, name=_get_key_display_name(old_key)),
             )
         _write_files(changed_files, is_optional=is_cluster_wide)
     other_nodes = ", ".join(list_remote_member_hosts(config.common.ring_members))
@@ -275,7 +276,12 @@ def _find_key_by_purpose(keys: Sequence[ApiKey], purpose: str) -> ApiKey:
 
 
 async def _store_key_rotation(
-    config: Config, change: Callable[[ApiKeyReplacements], ApiKeyReplacements], remedy: str, *audit_fields: str
+    config: Config,
+    change: Callable[[ApiKeyReplacements], ApiKeyReplacements],
+    remedy: str,
+    command: str,
+    action: str,
+    subject: Ref | None = None,
 ) -> bool:
     """Apply a change to the key rotations in storage, which all nodes read.
 
@@ -300,7 +306,7 @@ async def _store_key_rotation(
                     "the API key can't be rotated cluster-wide until every node runs this release of ACME Manager; "
                     f"upgrade all nodes first{remedy}"
                 )
-            async with audit_command(config.vault, AuditedCommand(*audit_fields)):
+            async with audit_command(config.vault, AuditedCommand(command, action, subject)):
                 await ApiKeyRotationStore(storage, prefix).update_rotations(change)
             return True
     except Unavailable as error:

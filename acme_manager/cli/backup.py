@@ -19,6 +19,7 @@ from acme_manager.cli.prompts import choose_message_stream, parse_flag_value
 from acme_manager.cli.server_user import resolve_output_path, use_invoker_privileges
 from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.model import Config, Flags
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import BackupInvalid, make_flag_error
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
@@ -70,7 +71,10 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
         if policy is not None and policy.keep_for:
             _free_disk_space(backup, policy)
         command = AuditedCommand(
-            "backup", "storage.backup", str(backup.path), f"for {', '.join(flags.backup_recipient)}"
+            "backup",
+            "storage.backup",
+            Ref(kind=ObjectKind.FILE, name=str(backup.path)),
+            f"for {', '.join(flags.backup_recipient)}",
         )
         async with audit_command(config.vault, command):
             with open_for_atomic_replace(backup.path, use_invoker_privileges) as output:

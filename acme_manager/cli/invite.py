@@ -22,6 +22,7 @@ from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.ring.seeds import Seed, SeedLookup, parse_seed
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.invitations import InvitationStore
@@ -130,7 +131,7 @@ def _resolve_node_addresses(text: str) -> list[str]:
 async def _store_invitations(config: Config, codes: dict[str, InvitationCode], bundle: bytes) -> datetime:
     """Store the bundle, encrypted once for each code, and return the expiry time of the last invitation."""
     prefix = config.vault.certificate_prefix
-    command = AuditedCommand("invite", "ring.invite", " ".join(codes))
+    command = AuditedCommand("invite", "ring.invite", Ref(kind=ObjectKind.NODE, name=" ".join(codes)))
     async with open_vault(config.vault, CollectorRegistry()) as storage, audit_command(config.vault, command):
         invitations = InvitationStore(storage=storage, clock=SystemClock(), prefix=prefix)
         return [

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import ACME, Config, Flags
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import IssuerUnavailable, make_flag_error
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
 from acme_manager.services.issuer_settings.record import read_complete_config
@@ -85,7 +86,9 @@ async def roll_over(config: Config, flags: Flags, issuer_name: str) -> None:
             f"must be an ACME issuer, not '{issuer_name}'{format_did_you_mean(issuer_name, acme_names)}",
         )
     registry = CollectorRegistry()
-    command = AuditedCommand(f"-account.rollover={issuer_name}", "issuer.roll_over", issuer_name)
+    command = AuditedCommand(
+        f"-account.rollover={issuer_name}", "issuer.roll_over", Ref(kind=ObjectKind.ISSUER, name=issuer_name)
+    )
     timeout_error = IssuerUnavailable(
         f"account key rotation at issuer '{issuer_name}' timed out after {_ROLLOVER_TIMEOUT_SECONDS:g} s; run the "
         "command again to complete the rotation"

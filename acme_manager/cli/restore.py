@@ -17,6 +17,7 @@ from acme_manager.cli.prompts import parse_flag_value
 from acme_manager.cli.server_user import open_seekable_as_invoker, use_invoker_privileges
 from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.model import Config, Flags
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import BackupInvalid, make_flag_error
 from acme_manager.ring.storage_guard.identity import StorageIdentity
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
@@ -87,7 +88,10 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
                 before_erasing=safety_copy.save,
             )
             backup_file.seek(0)
-            async with audit_command(config.vault, AuditedCommand("restore", "storage.restore", str(file), start.made)):
+            async with audit_command(
+                config.vault,
+                AuditedCommand("restore", "storage.restore", Ref(kind=ObjectKind.FILE, name=str(file)), start.made),
+            ):
                 await decrypt_to_callback(backup_file, identities, BackupReader(restorer.restore_secrets).feed_chunk)
                 await restorer.finish_restore(overwritten)
     print(f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). {_describe_next_step(config)}")

@@ -26,6 +26,7 @@ from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.cli.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config, Flags, VaultConfig
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name
@@ -172,7 +173,9 @@ async def _forget_node(config: Config, flags: DryRunFlags, name: str) -> None:
             for change, server_id in voter_changes:
                 print(f"Would {change} {server_id}, to keep the number of voters odd")
             return
-        async with audit_command(config.vault, AuditedCommand("storage forget", "storage.forget", name)):
+        async with audit_command(
+            config.vault, AuditedCommand("storage forget", "storage.forget", Ref(kind=ObjectKind.NODE, name=name))
+        ):
             await administration.remove_storage_node(admin_client, name)
             print(f"{name} was removed from the storage cluster")
 
@@ -185,7 +188,10 @@ async def _save_snapshot(config: Config, flags: DryRunFlags, target: str) -> Non
         if flags.dry_run:
             print(describe_file_write(file))
             return
-        async with audit_command(config.vault, AuditedCommand("storage snapshot", "storage.snapshot", str(file))):
+        async with audit_command(
+            config.vault,
+            AuditedCommand("storage snapshot", "storage.snapshot", Ref(kind=ObjectKind.FILE, name=str(file))),
+        ):
             await snapshots.save_snapshot(node, file, use_invoker_privileges)
     advice = "Restoring it requires the storage secret, so keep a copy of the secret in a separate place"
     print(f"{file} written and verified. {advice}", file=choose_message_stream(file))
@@ -323,7 +329,7 @@ async def _write_to_restored_storage(
 
 
 def _build_restore_audit_command(snapshot_file: Path) -> AuditedCommand:
-    return AuditedCommand("storage restore", "storage.restore", str(snapshot_file))
+    return AuditedCommand("storage restore", "storage.restore", Ref(kind=ObjectKind.FILE, name=str(snapshot_file)))
 
 
 async def _restore_before_first_start(node: StorageNode, config: Config, flags: Flags, snapshot_file: Path) -> None:
@@ -366,7 +372,7 @@ async def _reset_node_storage(config: Config, flags: DryRunFlags) -> None:
             print(f"Would move {folder.data} to {old_data_path}")
             return
         folder.move_data_aside(completed)
-        command = AuditedCommand("storage reset", "storage.reset", str(old_data_path))
+        command = AuditedCommand("storage reset", "storage.reset", Ref(kind=ObjectKind.FILE, name=str(old_data_path)))
         # The entry reaches the audit log at the next start.
         open_outbox_journal(config.common.rootpath_certificate, get_node_name(flags)).append_entry(
             command.to_audit_record()
@@ -436,7 +442,7 @@ async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str) -> N
 @asynccontextmanager
 async def _open_storage_for_ca_command(config: Config, action: str, file: Path) -> AsyncIterator[Storage]:
     """Open storage for a private CA command, and record the command in the audit log."""
-    command = AuditedCommand(f"storage {action}", "storage.ca", str(file))
+    command = AuditedCommand(f"storage {action}", "storage.ca", Ref(kind=ObjectKind.FILE, name=str(file)))
     async with open_vault(config.vault, CollectorRegistry()) as storage, audit_command(config.vault, command):
         yield storage
 

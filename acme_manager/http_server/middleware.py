@@ -15,9 +15,10 @@ from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.audit.actions import DENIED_READ_ACTION, REFUSED_TOKEN_ACTION, WRONG_API_KEY_ACTION
-from acme_manager.domain.audit.certificates import build_version_fields
 from acme_manager.domain.audit.entries import INVALID_TOKEN_ACTOR_PREFIX, AuditRecord
+from acme_manager.domain.audit.subjects import AuditSubject, build_requested_subject
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import NotAuthenticated
 from acme_manager.http_server.openapi import format_route_pattern
@@ -224,31 +225,38 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         **build_audit_sender_fields(request, services.cluster),
         "action": "login.refused" if action == "login" and status >= 400 else action,
         "owner": request.owner,
-        "object": _get_audited_object_name(request),
         "error": "the client disconnected before the response" if is_disconnected else request.failure,
         "detail": request.audit_detail,
         **request.audit_fields,
     }
-    if request.audit_certificate is not None:
-        texts.update(build_version_fields(request.audit_certificate))
     if refused_token_id:
         texts["actor"] = INVALID_TOKEN_ACTOR_PREFIX + refused_token_id
-        texts["owner"] = services.audit.owners.owner_of(REFUSED_TOKEN_ACTION, refused_token_id)
+        texts["owner"] = services.audit.subjects.identify_token(refused_token_id).owner
     if action == REFUSED_TOKEN_ACTION:
-        texts["object"] = refused_token_id
+        texts["object_token_name"] = services.audit.subjects.identify_token(refused_token_id).name
     elif status >= HTTPStatus.BAD_REQUEST:
         texts.update(describe_refused_target(request, action, texts["owner"]))
     if action in {REFUSED_TOKEN_ACTION, DENIED_READ_ACTION}:
         texts["detail"] = f"{request.method} {request.path}"
+    subject = _choose_audit_subject(request, action, texts.pop("target", ""))
+    redact = functools.partial(redact_request_credentials, request=request, tokens=services.access.tokens)
     return services.audit.build_entry(
+        subject=request.resolve_audit_subject(subject, services.audit.subjects),
+        redact=redact,
         status=status,
-        **{name: redact_request_credentials(text, request, services.access.tokens) for name, text in texts.items()},
+        **{name: redact(text) for name, text in texts.items()},
     )
 
 
-def _get_audited_object_name(request: ApiRequest) -> str:
-    if request.audit_object:
-        return request.audit_object
+def _choose_audit_subject(request: ApiRequest, action: str, refused_target: str) -> AuditSubject:
+    if action == REFUSED_TOKEN_ACTION:
+        return Ref(kind=ObjectKind.TOKEN, name=request.refused_token_id)
+    if action == DENIED_READ_ACTION and not request.path.startswith("/api/"):
+        return Ref(kind=ObjectKind.REQUEST_TARGET, name=request.path)  # a page is denied as a whole
+    return request.audit_subject or build_requested_subject(action, refused_target or _get_target_in_url(request))
+
+
+def _get_target_in_url(request: ApiRequest) -> str:
     names = {name: value for name, value in request.certificate_names.items() if value}
     if names and request.owner:
         return CertificateId(request.owner, **names).key

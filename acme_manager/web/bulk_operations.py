@@ -35,6 +35,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.key_labels import format_key_type
 from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -384,7 +385,7 @@ def group_failures_by_cause(
 
 
 async def _change_operation_state(form: Form, state: BulkOperationState, flash_key: str) -> Response:
-    current_request().audit_object = form["id"]
+    current_request().set_audit_subject(Ref(kind=ObjectKind.BULK_OPERATION, name=form["id"]))
     await current_services().operations.change_state(form["id"], state)
     return redirect_to("operation", id=form["id"], flash=flash_key)
 

@@ -16,6 +16,7 @@ from acme_manager.actions.cluster import (
     resync_with_storage,
 )
 from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.web.access.viewer import get_current_viewer
@@ -100,7 +101,7 @@ async def show_remove_node_form(viewer: Viewer, form: Form, error: BaseException
 @show_remove_node_form.on_submit("ring.forget")
 async def submit_remove_node(_viewer: Viewer, form: Form) -> Response:
     """Remove a dead member from the cluster. Runs on the leader."""
-    current_request().audit_object = form["name"]
+    current_request().set_audit_subject(Ref(kind=ObjectKind.NODE, name=form["name"]))
     form.require_typed_confirmation(form["name"])
     current_services().cluster.forget_member(form["name"])
     return redirect_to("cluster", flash="forgotten")

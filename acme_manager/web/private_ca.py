@@ -15,6 +15,7 @@ from acme_manager.actions.private_ca import (
     retire_root_with_audit,
     revoke_private_ca_certificate,
 )
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.web.issuers import get_issuer_details
@@ -87,7 +88,7 @@ async def show_add_root_form(viewer: Viewer, form: Form, error: BaseException | 
 @show_add_root_form.on_submit("issuer.add_root")
 async def submit_add_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Create a new root for the built-in CA."""
-    current_request().audit_object = form["issuer"]
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=form["issuer"]))
     await current_services().private_cas.add_root(form["issuer"])
     return redirect_to("private-ca", issuer=form["issuer"], flash="root-added")
 
@@ -119,7 +120,7 @@ async def show_retire_root_form(viewer: Viewer, form: Form, error: BaseException
 @show_retire_root_form.on_submit("issuer.retire_root")
 async def submit_retire_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Retire a root."""
-    current_request().audit_object = form["issuer"]
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=form["issuer"]))
     form.require_typed_confirmation(_RETIRE_CONFIRMATION)
     await retire_root_with_audit(
         form["issuer"], RetireRootParams(fingerprint=form["fingerprint"], force=form.is_checked("force"))

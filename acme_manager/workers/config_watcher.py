@@ -20,6 +20,7 @@ from prometheus_client import CollectorRegistry, Gauge
 from acme_manager.config.api_key_rotation import find_newest_key_hash
 from acme_manager.config.model import Config
 from acme_manager.config.stored_entries import with_stored_entries, without_stored_entries
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, ValidationError
 from acme_manager.observability.metrics import ExactNameCounter
 from acme_manager.observability.recent_warnings import recent_warnings
@@ -167,7 +168,9 @@ class ConfigWatcher:
             self._last_reload_gauge.set_to_current_time()
             _log.info("configuration applied", changed="; ".join(map(str, differences)))
             self._audit.record_system_action(
-                "config.reload", "config.yml", detail=", ".join(change.path for change in differences)
+                "config.reload",
+                Ref(kind=ObjectKind.FILE, name="config.yml"),
+                detail=", ".join(change.path for change in differences),
             )
 
     def _report_active_config(self, config: Config) -> None:

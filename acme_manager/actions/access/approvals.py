@@ -15,7 +15,9 @@ from acme_manager.domain.access.approval import (
 )
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.changes import describe_field_changes
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.errors import ApprovalPending, CertificateNotFound
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -84,7 +86,7 @@ def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
 
 async def dismiss_queued_request(viewer: Viewer, certificate_id: CertificateId) -> None:
     """Remove a queued certificate request. Raises CertificateNotFound, and as `Viewer.require_scope` does."""
-    current_request().audit_object = certificate_id.key
+    current_request().set_audit_subject(certificate_id)
     queued = current_services().certificates.queued_requests.get(certificate_id)
     viewer.require_scope(Scope.CREATE if queued is None else queued.scope, certificate_id.owner, certificate_id.key)
     if queued is None or not viewer.write_access.covers(queued.certificate):
@@ -132,9 +134,10 @@ async def withdraw_with_audit(request_id: str, participant: ApprovalParticipant,
 
 def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipant, reason: str = "") -> None:
     request = current_services().access.approvals.get_request(request_id, participant)
-    current_request().audit_object = f"{request.owner}/{request.name}"
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.APPROVAL, request.owner, request.name))
     if participant.is_admin:
         current_request().owner = request.owner
+    current_request().audit_fields = {"approval_issuer": request.issuer}
     fields = {"issuer": request.issuer or "all", "status before": request.status, "reason": reason}
     current_request().set_audit_detail(describe_field_changes(None, fields))
 

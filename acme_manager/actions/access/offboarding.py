@@ -11,6 +11,8 @@ from msgspec import Meta
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.origin import Person
+from acme_manager.domain.audit.subjects import AuditSubject
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.access_review import AccessReview
@@ -61,18 +63,18 @@ async def offboard_person(
     """Offboard a person, with an audit entry for each credential. Raises the errors of `Offboarding.offboard`."""
     request = current_request()
     services = current_services()
-    request.audit_object = person.name
+    request.set_audit_subject(Ref(kind=ObjectKind.USER, name=person.name))
     viewer.require_admin()
     try:
         decision = InUseDecision(in_use or InUseDecision.REFUSE)
     except ValueError:
         raise InvalidRequest("'in_use' must be 'hand_over', 'end' or 'refuse'", "in_use") from None
 
-    def record_step(action: str, object: str, owner: str) -> None:
+    def record_step(action: str, subject: AuditSubject, owner: str) -> None:
         services.audit.record_action(
             **build_audit_sender_fields(request, services.cluster),
             action=action,
-            object=object,
+            subject=subject,
             owner=owner,
             status=HTTPStatus.OK.value,
             detail=f"offboarding of {person.name}",
@@ -95,5 +97,5 @@ async def readmit_user(viewer: Viewer, name: str) -> None:
     """Let an offboarded user log in again. Raises AdministratorsOnly, InvalidRequest, NotFound, storage errors."""
     viewer.require_admin()
     person = parse_person(name, "")
-    current_request().audit_object = person.name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.USER, name=person.name))
     await current_services().access.offboarding.users.readmit(person.name, viewer.origin.creator)

@@ -12,6 +12,7 @@ import msgspec
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 
 API_FIELD_NAMES: Mapping[str, str] = {
@@ -25,7 +26,7 @@ API_FIELD_NAMES: Mapping[str, str] = {
 async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> None:
     """Create or change a team, and describe the change in the audit log. Raises the team service's errors."""
     request = current_request()
-    request.audit_object = owner
+    request.set_audit_subject(Ref(kind=ObjectKind.TEAM, name=owner))
 
     def audited_update(current: Team) -> Team:
         before = _get_team_audit_fields(current) if owner in current_services().access.teams.list_teams() else None
@@ -40,7 +41,7 @@ async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> 
 async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
     """Delete a team, with an audit entry for each revoked token. Raises the errors of `TeamDeletion`."""
     request = current_request()
-    request.audit_object = owner
+    request.set_audit_subject(Ref(kind=ObjectKind.TEAM, name=owner))
     request.set_audit_detail(
         describe_field_changes(None, _get_team_audit_fields(current_services().access.teams.get_team(owner)))
         or "nothing"
@@ -50,8 +51,7 @@ async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
         current_services().audit.record_action(
             **build_audit_sender_fields(request, current_services().cluster),
             action="token.revoke",
-            owner=owner,
-            object=token.id,
+            subject=token,
             status=HTTPStatus.NO_CONTENT.value,
             detail=describe_field_changes(
                 None, {"owner": owner, "purpose": token.purpose, "reason": "its team was deleted"}

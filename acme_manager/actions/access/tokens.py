@@ -80,7 +80,7 @@ async def analyze_token_update(update: TokenUpdateParams) -> Impact:
 def audit_token_change(token: Token, old_token: Token | None = None) -> None:
     """Describe a new token, or its differences from the old token, in the request's audit entry."""
     request = current_request()
-    request.audit_object = token.id
+    request.set_audit_subject(token)
     changes = describe_field_changes(
         get_token_audit_fields(old_token) if old_token else None, get_token_audit_fields(token)
     )
@@ -101,7 +101,7 @@ def audit_ended_acme_accounts(token: Token, old_token: Token) -> None:
 def add_token_owner_to_audit_entry(token: Token) -> None:
     """Add the token's owner to the request's audit entry, because a revoked token can't be looked up."""
     request = current_request()
-    request.audit_object = token.id
+    request.set_audit_subject(token)
     request.audit_detail = _describe_token_owner(token)
 
 
@@ -120,7 +120,7 @@ async def revoke_tokens_with_audit(
             token.id, expected_version=(expected_versions or {}).get(token.id, ""), listing=listing
         )
         current_services().audit.record_action(
-            action="token.revoke", object=token.id, detail=_describe_token_owner(token), status=200, **sender
+            action="token.revoke", subject=token, detail=_describe_token_owner(token), status=200, **sender
         )
         if dismiss_hosts:
             registry = current_services().activity.reports

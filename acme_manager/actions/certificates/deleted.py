@@ -5,7 +5,7 @@ from __future__ import annotations
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.actions import TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.certificates import describe_departure
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -37,7 +37,10 @@ async def restore_deleted_certificate(
     stored = await current_services().certificates.restoration.restore(
         certificate_id, viewer.get_acting_token(certificate_id.owner), deletion_id=deletion_id, new_name=new_name
     )
-    current_request().audit_certificate = stored.certificate
+    request = current_request()
     if new_name:
-        current_request().set_audit_detail(TRANSFER_TARGET_PREFIX + stored.certificate.key)
+        subject, request.audit_fields = describe_departure(stored.certificate, certificate_id)
+        request.set_audit_subject(subject)
+    else:
+        request.set_audit_subject(stored.certificate)
     return stored

@@ -61,7 +61,7 @@ class StoredChainAndVersions(msgspec.Struct, frozen=True, kw_only=True):
 def audit_and_require_scope(viewer: Viewer, id: CertificateId, scope: Scope) -> None:
     """Record certificate and owner for the audit log, and check the scope. Raises as Viewer.require_scope does."""
     request = current_request()
-    request.audit_object = id.key
+    request.set_audit_subject(id)
     viewer.require_scope(scope, id.owner, id.key)
     request.owner = id.owner
 
@@ -149,7 +149,7 @@ async def fetch_certificate_with_private_key(viewer: Viewer, certificate_id: Cer
     require_private_key_access(viewer, certificate_id.owner)
     stored = await fetch_certificate_for_download(viewer, certificate_id)
     await confirm_private_key_access(viewer, stored.certificate)
-    current_request().audit_certificate = stored.certificate
+    current_request().set_audit_subject(stored.certificate)
     current_request().audit_fields = build_fingerprint_fields(stored)
     return stored
 

@@ -27,7 +27,7 @@ def require_import_scope(viewer: Viewer, owner: str) -> None:
 def _authorize(viewer: Viewer, owner: str, params: ImportedCertificateParams) -> Token:
     """Record the certificate for the audit log, and return the token with which the viewer acts for the owner."""
     request = current_request()
-    request.audit_object = params.to_certificate_id(owner, "-").key
+    request.set_audit_subject(params.to_certificate_id(owner, "-"))
     require_import_scope(viewer, owner)
     request.owner = owner
     if viewer.admin:
@@ -44,7 +44,7 @@ async def import_certificate(
     if options.preview:
         request.audit_action = None
     result = await current_services().imports.importer.import_files(caller, files, password, options)
-    request.audit_object = result.certificate.key
+    request.set_audit_subject(result.certificate.id)
     if result.review.warnings:
         request.audit_detail = f"accepted warnings: {'; '.join(result.review.warnings)}"
     return result

@@ -69,7 +69,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.confirm_team(certificate_id.owner, strict=True)
     certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
-    current_request().audit_object = certificate.key
+    current_request().set_audit_subject(certificate)
     current_services().certificates.authorization.authorize_certificate(
         viewer.get_acting_token(certificate.owner), certificate
     )
@@ -102,7 +102,7 @@ async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
         )
     request = current_request()
     request.owner = command.certificate.owner
-    request.audit_object = command.certificate.key
+    request.set_audit_subject(command.certificate)
     request.audit_detail = f"created by {command.origin.creator}"
     await current_services().access.invitations.cancel_invitation(command.id, request.actor_display_name)
 

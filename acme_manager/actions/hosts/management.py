@@ -11,6 +11,8 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.build import is_older_version
 from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.endpoint import build_upgrade_command
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -51,9 +53,11 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
     Raises NotFound, MissingScope, and InvalidRequest if the agent is still active and the viewer is no administrator.
     """
     reports = current_services().activity.reports
-    current_request().audit_object = f"{owner}/{name}" if name else "silent hosts"
+    current_request().set_audit_subject(
+        build_owned_subject(ObjectKind.HOST, owner, name) if name else Ref(kind=ObjectKind.HOST, name="silent hosts")
+    )
     if name and viewer.can_see_owner(owner):
-        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
+        viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
     host_reports = (
         reports.reports_of_host(owner, name)
         if name
@@ -74,9 +78,9 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
 
 def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
     """Make the agent redeploy a deployment target's certificates. Raises NotFound, MissingScope."""
-    current_request().audit_object = f"{owner}/{name}"
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, name))
     if viewer.can_see_owner(owner):
-        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
+        viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
     reports = list(current_services().activity.reports.reports_of_host(owner, name))
     if not (reports and can_change_hosts(viewer, owner)):
         raise NotFound(f"there is no destination '{name}' that you may redeploy to: check its name on the Hosts page")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from http import HTTPStatus
 from typing import Any
 
@@ -31,12 +32,12 @@ group = Group(
     examples="""
     # Who deleted staging.example.com?
     acme-manager audit list staging --action certificate
-    acme-manager audit export --since 2026-10-01 --until 2027-01-01 --format csv -o audit.csv
+    acme-manager audit export --since 2026-10-01 --through 2026-12-31 --format csv -o audit.csv
     """,
 )
 _filter_options = combine_options(
     search_argument,
-    click.option("--action", metavar="ACTION", help="Only an action such as certificate.delete, or a group: token."),
+    click.option("--action", metavar="ACTION", help="Only an action, command or group: team.delete, dns."),
     click.option("--actor", metavar="TEXT", help="Only entries of a user, token or API key with this name or ID."),
     click.option("--object", metavar="TEXT", help="Only entries whose certificate or other object contains this text."),
     click.option("--owner", metavar="OWNER", help="Only entries of this owner."),
@@ -47,7 +48,18 @@ _filter_options = combine_options(
     click.option(
         "--until", metavar="TIME", callback=parse_time_option, help="Up to this time. A date means 00:00 UTC."
     ),
+    click.option(
+        "--through", metavar="DATE", type=click.DateTime(["%Y-%m-%d"]), help="Up to the end of this day, in UTC."
+    ),
 )
+
+
+def _build_query(words: tuple[str, ...], through: datetime | None, **filters: str | None) -> dict[str, str | None]:
+    if through is not None:
+        if filters["until"]:
+            raise click.UsageError("--until and --through both end the period: use only one of these options")
+        filters["until"] = f"{through.date()}T23:59:59.999Z"
+    return {**filters, "q": " ".join(words)}
 
 
 def _describe_actor(entry: JsonObject) -> str:
@@ -91,7 +103,7 @@ _COLUMNS: Columns = {
 @click.pass_obj
 def list_entries(session: Session, /, words: tuple[str, ...], limit: int, details: bool, **filters: Any) -> int:
     """Search the audit log, newest entry first. A token sees only its owner's entries."""
-    query = {**filters, "q": " ".join(words)}
+    query = _build_query(words, **filters)
     entries: list[JsonObject] = []
     page: JsonObject = {"complete": False}
     with show_progress("Searching the audit log"):
@@ -114,14 +126,14 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int, detail
     return ExitCode.SUCCESS
 
 
-@group.command("export", examples="acme-manager audit export --since 2026-10-01 --until 2027-01-01 -o audit.jsonl")
+@group.command("export", examples="acme-manager audit export --since 2026-10-01 --through 2026-12-31 -o audit.jsonl")
 @_filter_options
 @click.option("--format", type=click.Choice(["jsonl", "csv"]), default="jsonl", show_default=True, help="File format.")
 @output_option
 @click.pass_obj
 def export_entries(session: Session, /, words: tuple[str, ...], output: str, format: str, **filters: Any) -> None:
     """Export all matching entries. A file is written only if the export is complete."""
-    query = {**filters, "q": " ".join(words)}
+    query = _build_query(words, **filters)
     notice = session.client.get("/audit", {**query, "limit": 1}).get("notice") if any(query.values()) else ""
     print_or_save(session.client.stream("/audit/export", {**query, "format": format}), output)
     if notice:  # the file has no place for a warning about a mistyped filter

@@ -25,6 +25,7 @@ from acme_manager.domain.access.approval import (
     parse_request_purpose,
 )
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import clean_pasted_name, clean_pasted_names
 from acme_manager.domain.limits.sizes import (
@@ -33,6 +34,7 @@ from acme_manager.domain.limits.sizes import (
     limited_text_field,
     validate_field_sizes,
 )
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import ApprovalPending, NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -126,7 +128,7 @@ async def request_approval() -> Response:
     purpose = parse_request_purpose(params.purpose)
     current_services().issuers.get(params.issuer)
     certificate = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
-    current_request().audit_object = certificate.id.key
+    current_request().set_audit_subject(certificate.id)
     try:
         current_services().certificates.authorization.authorize_certificate(caller, certificate, request_approval=True)
     except ApprovalPending as pending:
@@ -268,7 +270,7 @@ async def answer_question() -> Response:
     """
     participant = _authenticate_participant(Scope.UPDATE)
     params = await read_json_body(LegacyApprovalDecisionParams, strict=True)
-    current_request().audit_object = f"{params.owner}/{params.name}"
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.APPROVAL, params.owner, params.name))
     current_request().set_audit_detail("yes" if params.agree else "no")
     approvals = current_services().access.approvals
     requests = _find_decidable_requests(params, participant)

@@ -27,6 +27,7 @@ from acme_manager.actions.access.tokens import (
 )
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import RenewalParams, TokenParams
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.errors import EditConflict, Unavailable
@@ -188,7 +189,7 @@ async def replace_token() -> Response:
     unknown which secret is valid: repeat the request.
     """
     params = await read_json_body(TokenParams)
-    current_request().audit_object = params.id
+    current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=params.id))
     old_token = current_services().access.tokens.get_token(params.id)
     token, bearer = await current_services().access.tokens.replace_token(
         params,
@@ -243,7 +244,7 @@ async def rotate_token(token_id: str) -> Response:
     ACME accounts that are registered for the token keep working, unless you send `end_acme_accounts=true`.
     """
     request = current_request()
-    request.audit_object = token_id
+    request.set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
     old_token = current_services().access.tokens.get_token(token_id)
     token, bearer = await current_services().access.tokens.rotate_secret(
         token_id,
@@ -322,7 +323,7 @@ async def renew_token() -> Response:
     token, bearer = await current_services().access.tokens.renew_token(sent_bearer)
     if bearer == sent_bearer:
         request.audit_action = None
-    request.audit_object = token.id
+    request.set_audit_subject(token)
     request.audit_detail = f"valid until {token.expires}"
     return json_response(_build_token_with_secret_response(token, bearer))
 
@@ -336,7 +337,7 @@ async def allow_renewal(token_id: str) -> Response:
     The token can be renewed for the period `renewable_for`, counted from now. Its secret and its current expiry date
     stay the same.
     """
-    current_request().audit_object = token_id
+    current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
     params = await read_json_body(RenewalParams, strict=True)
     old_token = current_services().access.tokens.get_token(token_id)
     token = await current_services().access.tokens.set_renewal_period(token_id, params.renewable_for)
@@ -353,7 +354,7 @@ async def restrict_token_reading(token_id: str) -> Response:
     A restricted token from the first release can still read all certificates of its owner. This request sets its
     `limits_reading`. The secret stays the same.
     """
-    current_request().audit_object = token_id
+    current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
     await current_services().access.tokens.restrict_read_access(token_id)
     return Response(b"", 204)
 

@@ -148,7 +148,7 @@ async def switch_to_automatic_renewal() -> Response:
     params = await read_json_body(AutomationParams, strict=True)
     owner = authorize_and_set_request_owner(viewer, Scope.UPDATE)
     id = params.to_certificate_id(owner)
-    current_request().audit_object = id.key
+    current_request().set_audit_subject(id)
     certificate = await current_services().imports.automation.switch(viewer.get_acting_token(owner), id, params)
     return json_response(certificate_to_json(certificate))
 

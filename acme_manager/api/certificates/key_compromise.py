@@ -18,7 +18,9 @@ from acme_manager.actions.certificates.key_compromise import (
 )
 from acme_manager.api.certificates.ownership import OwnerQuery, parse_optional_owner
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.request_bodies import LockOutParams, ReplaceKeyParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import Conflict, InvalidRequest
@@ -127,7 +129,7 @@ async def replace_key() -> Response:
             "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
         )
     id = params.to_certificate_id(owner)
-    current_request().audit_object = id.key
+    current_request().set_audit_subject(id)
     if caller is not None:
         require_scope(caller, Scope.UPDATE)
         if params.end_tokens or params.owner not in {"", caller.username}:
@@ -167,7 +169,7 @@ async def lock_out_host() -> Response:
     """
     params = await read_json_body(LockOutParams, strict=True)
     request = current_request()
-    request.audit_object = f"{params.owner}/{params.host}"
+    request.set_audit_subject(build_owned_subject(ObjectKind.HOST, params.owner, params.host))
     reason = parse_permanent_revocation_reason(params.reason)
     await wait_for_lock_out_data()
     plan = await current_services().host_access.plan_lock_out(params.owner, params.host)

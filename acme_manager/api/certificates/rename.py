@@ -6,8 +6,9 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.domain.audit.actions import RENAME_ACTION, TRANSFER_SOURCE_PREFIX, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.actions import RENAME_ACTION
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
@@ -55,7 +56,7 @@ async def rename_certificate() -> Response:
     request = current_request()
     services = current_services()
     params = await read_json_body(RenameParams, strict=True)
-    request.audit_object = params.id
+    request.set_audit_subject(Ref(kind=ObjectKind.CERTIFICATE, name=params.id))
     if params.preview:
         request.audit_action = None
     old_id = _parse_id(params.id, "id")
@@ -63,13 +64,9 @@ async def rename_certificate() -> Response:
         old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, preview=params.preview
     )
     if not params.preview:
-        old_key = services.certificates.actions.resolve_id(old_id).key
+        previous = services.certificates.actions.resolve_id(old_id)
         sender = build_audit_sender_fields(request, services.cluster)
-        for key, detail in (
-            (old_key, TRANSFER_TARGET_PREFIX + moved.key),
-            (moved.key, TRANSFER_SOURCE_PREFIX + old_key),
-        ):
-            services.audit.record_action(action=RENAME_ACTION, object=key, detail=detail, status=200, **sender)
+        services.audit.record_move(RENAME_ACTION, moved, previous, status=200, **sender)
         request.audit_action = None
     return json_response(RenameResponse(id=moved.key, version=moved.version))
 

@@ -346,7 +346,7 @@ async def download_certificate_as_pkcs12() -> Response:
     viewer = await require_viewer()
     params = await read_json_body(Pkcs12Params, strict=True)
     certificate_id = params.to_certificate_id(parse_optional_owner(viewer))
-    current_request().audit_object = certificate_id.key
+    current_request().set_audit_subject(certificate_id)
     return await download_as_pkcs12(viewer, certificate_id, params.password, legacy=params.legacy)
 
 

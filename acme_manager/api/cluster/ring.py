@@ -10,6 +10,7 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.actions.cluster import RESYNC_TIMEOUT_SECONDS, build_cluster_nodes_json, resync_with_storage
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -127,7 +128,7 @@ async def remove_ring_member() -> Response:
             "forget",
         )
     refuse_private_keys(name, "forget")
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.NODE, name=name))
     current_services().cluster.forget_member(name)
     return Response(b"", 302, headers={"Location": "#"})
 

@@ -9,6 +9,7 @@ from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.cluster import ClusterStatusView, WorkerRunResponse, describe_worker_runs
 from acme_manager.actions.schemas import format_optional_time
 from acme_manager.domain.cluster.copy_mode import TEST_COPY_NOTICE
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, Nothing, describe_route
 from acme_manager.http_server.requests.auth import describe_admin_route
@@ -107,7 +108,7 @@ async def remove_node(name: str) -> Response:
     Use this only for a node that will not come back. The node no longer counts as a voter. Returns 409 if the node is
     still running.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.NODE, name=name))
     current_services().cluster.forget_member(name)
     return Response(b"", 204)
 

@@ -25,6 +25,7 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR, INVITATION_ACTOR
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.discovery.discovered import DiscoveryReport
@@ -37,6 +38,7 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_name,
 )
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import HostParams
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
@@ -381,7 +383,7 @@ async def redeem_invitation(id: str) -> Response:
     request = current_request()
     request.actor = INVITATION_ACTOR
     request.purpose = f"node {invitation.node}" if invitation.node else ""
-    request.audit_object = invitation.node
+    request.set_audit_subject(Ref(kind=ObjectKind.NODE, name=invitation.node))
     sealed = await current_services().access.invitations.redeem_invitation(invitation, by=describe_client_address())
     return Response(sealed, content_type="text/plain; charset=utf-8")
 
@@ -419,7 +421,7 @@ async def enroll_agent() -> Response:
     certificate = codes.get_invited_certificate(invitation)
     bearer = ""
     if params.host:
-        request.audit_object = f"{certificate.owner}/{params.host}"
+        request.set_audit_subject(build_owned_subject(ObjectKind.HOST, certificate.owner, params.host))
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
@@ -447,6 +449,4 @@ def _audit_host_token(token: Token, invitation: Invitation) -> None:
     sender = build_audit_sender_fields(current_request(), current_services().cluster)
     sender |= {"actor": invitation.actor, "purpose": invitation.actor_purpose}
     detail = describe_field_changes(None, get_token_audit_fields(token))
-    current_services().audit.record_action(
-        action="token.create", object=token.id, owner=token.username, detail=detail, status=201, **sender
-    )
+    current_services().audit.record_action(action="token.create", subject=token, detail=detail, status=201, **sender)

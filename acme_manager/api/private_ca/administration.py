@@ -17,6 +17,7 @@ from acme_manager.actions.private_ca import (
     revoke_private_ca_certificate,
 )
 from acme_manager.domain.limits.sizes import MAX_BODY_BYTES, MAX_SELECTED_SERIALS
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -97,7 +98,7 @@ async def restore_revocations(name: str) -> Response:
     16 MiB.
     """
     request = current_request()
-    request.audit_object = name
+    request.set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     require_token_or_api_key()
     params = await _read_restore_revocations_params()
     if bool(params.crl) == bool(params.serials):
@@ -138,7 +139,7 @@ async def add_root(name: str) -> Response:
     The new root is added to the trust bundle immediately. Certificates are issued under the new root after seven days,
     or as soon as the previous root is retired.
     """
-    current_request().audit_object = name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     await current_services().private_cas.add_root(name)
     return json_response(await build_root_certificate_responses(name), 201)
 

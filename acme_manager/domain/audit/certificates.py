@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from cryptography import x509
+from msgspec.structs import replace
 
 from acme_manager.domain.audit.actions import (
-    DELETE_ACTION,
+    MOVE_ACTIONS,
     ORDER_ACTIONS,
-    RENAME_ACTION,
     RESTORE_ACTION,
     REVOKE_ACTION,
-    TRANSFER_ACTION,
-    TRANSFER_SOURCE_PREFIX,
     TRANSFER_TARGET_PREFIX,
 )
 from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord
+from acme_manager.domain.audit.legacy import with_typed_fields
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
-
-REMOVAL_ACTIONS = frozenset({DELETE_ACTION, RENAME_ACTION, TRANSFER_ACTION})
-"""The actions whose entry is written when the certificate no longer has the entry's ID."""
+from acme_manager.domain.refs import Ref
 
 # In these entries, a serial number means that this version was issued, revoked or destroyed.
 _VERSION_ACTIONS = ORDER_ACTIONS | {REVOKE_ACTION, "certificate.clean_up"}
@@ -58,15 +55,27 @@ def parse_recorded_certificate(entry: AuditRecord) -> Certificate | None:
     if not (names and entry.issuer) or len(entry.names) >= MAX_NAMES_CHARACTERS:
         return None
     id = CertificateId.from_key(entry.object if "/" in entry.object else entry.owner)  # a new ACME order has no ID
-    return Certificate(owner=id.owner, name=id.name, issuer=entry.issuer, domain=names[0], san=",".join(names[1:]))
+    return Certificate(
+        owner=id.owner,
+        name=id.name,
+        uid=entry.object_uid,
+        issuer=entry.issuer,
+        domain=names[0],
+        san=",".join(names[1:]),
+    )
 
 
-def parse_id_change(entry: AuditRecord) -> tuple[str, str] | None:
+def describe_departure(moved: Certificate, previous: CertificateId) -> tuple[Ref, dict[str, str]]:
+    """Return the subject and the fields of the entry which says that a certificate has left its previous ID."""
+    fields = {"moved_to": moved.key, "detail": TRANSFER_TARGET_PREFIX + moved.key, **build_version_fields(moved)}
+    return replace(moved.ref, name=previous.key, owner=previous.owner), fields
+
+
+def get_id_change(entry: AuditRecord) -> tuple[str, str] | None:
     """Return the old and the new ID if the entry says that a certificate has received a new ID."""
-    if entry.refused:
+    if entry.refused or entry.action not in MOVE_ACTIONS:
         return None
-    if entry.action == RESTORE_ACTION and entry.detail.startswith(TRANSFER_TARGET_PREFIX):
-        return entry.object, entry.detail.removeprefix(TRANSFER_TARGET_PREFIX)
-    if entry.action in {RENAME_ACTION, TRANSFER_ACTION} and entry.detail.startswith(TRANSFER_SOURCE_PREFIX):
-        return entry.detail.removeprefix(TRANSFER_SOURCE_PREFIX), entry.object
-    return None
+    entry = with_typed_fields(entry)
+    if entry.action == RESTORE_ACTION and entry.moved_to:  # a restore has no entry for the new ID
+        return entry.object, entry.moved_to
+    return (entry.moved_from, entry.object) if entry.moved_from else None

@@ -22,6 +22,7 @@ from acme_manager.domain.audit.actions import (
     ORDER_ACTIONS,
     WRONG_API_KEY_ACTION,
 )
+from acme_manager.domain.audit.command_words import expand_action_filter
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
@@ -69,6 +70,10 @@ def _sanitized_text_field() -> Any:
     return attrs.field(default="", converter=sanitize_audit_text)
 
 
+def _typed_field() -> Any:
+    return attrs.field(default="", converter=_sanitize_detail, metadata={"typed": True})
+
+
 @attrs.frozen(kw_only=True)
 class AuditRecord:
     """An audit log entry: an action that was performed or attempted. `at` is in Unix milliseconds.
@@ -104,6 +109,18 @@ class AuditRecord:
     issuer: str = _sanitized_text_field()  # the configured issuer of the certificate
     account_token_id: str = _sanitized_text_field()  # the token of the ACME account that is the actor
     decisive_write: str = ""  # only until the entry is logged; see services/audit/outcomes.py
+    # The typed fields. Entries from before format 27 lack these fields: see domain/audit/legacy.py.
+    object_kind: str = _typed_field()
+    object_uid: str = _typed_field()  # empty if the kind has no UIDs, or if the object did not exist
+    object_owner: str = _typed_field()  # differs from `owner` if the actor belongs to another owner
+    moved_from: str = _typed_field()  # the previous ID of a certificate that has received the ID in `object`
+    moved_to: str = _typed_field()  # the new ID of a certificate that has left the ID in `object`
+    order_id: str = _typed_field()  # of an ACME client's order
+    reason: str = _typed_field()  # of an issuance or revocation
+    approval_issuer: str = _typed_field()
+    shared_name: str = _typed_field()
+    shared_with: str = _typed_field()  # the ID of the other certificate with `shared_name`
+    alert_title: str = _typed_field()  # of a silence
 
     @property
     def has_invalid_token(self) -> bool:
@@ -133,7 +150,8 @@ class AuditRecord:
             actions.append(ISSUE_ACTION)
             if self.detail.endswith(KEY_RETURNED_SUFFIX):
                 actions.append(KEY_READ_ACTION)
-        return any(f"{action}.".startswith(f"{action_or_group}.") for action in actions)
+        prefixes = expand_action_filter(action_or_group)
+        return any(f"{action}.".startswith(prefixes) for action in actions)
 
 
 class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -233,9 +251,14 @@ def build_gap_entry(since_ms: int, until_ms: int, cause: str) -> AuditRecord:
 
 
 def audit_entry_to_json(entry: AuditRecord) -> dict[str, Any]:
-    """Return the fields of an entry for storage and display, without those that have their default value."""
+    """Return the fields of an entry for storage, without those that have their default value."""
     record = attrs.asdict(entry, recurse=False)
     return {name: value for name, value in record.items() if value and (name, value) != ("count", 1)}
+
+
+def audit_entry_to_public_json(entry: AuditRecord) -> dict[str, Any]:
+    """Return the fields of an entry for responses, exports and the node's log."""
+    return {name: value for name, value in audit_entry_to_json(entry).items() if name not in TYPED_FIELDS}
 
 
 def audit_entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
@@ -251,3 +274,5 @@ def audit_entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
 
 
 AUDIT_TEXT_FIELDS = tuple(field.name for field in attrs.fields(AuditRecord) if field.default == "")
+TYPED_FIELDS = frozenset(field.name for field in attrs.fields(AuditRecord) if field.metadata.get("typed"))
+"""The fields for the server's own readers. Responses omit them: a UID would tell a refused caller what exists."""

@@ -2,36 +2,34 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import msgspec
 
+from acme_manager.domain.audit.actions import APPROVAL_DECISION_ACTIONS
 from acme_manager.domain.audit.entries import (
     AUDIT_TEXT_FIELDS,
+    TYPED_FIELDS,
     AuditRecord,
 )
+from acme_manager.domain.audit.legacy import with_typed_fields
 from acme_manager.domain.certificates.names import normalize_for_search
 
-_APPROVAL_DECISION_ACTIONS = frozenset({"approval.approve", "approval.deny", "approval.withdraw", "team.answer"})
-_LEADING_ISSUER_FIELD = re.compile(r"issuer: (.*?); status before: ")
 # Short words occur in hashes by chance.
-_SEARCHED_FIELDS = tuple(name for name in AUDIT_TEXT_FIELDS if name not in {"id", "sha256", "sha1"})
+_SEARCHED_FIELDS = tuple(name for name in AUDIT_TEXT_FIELDS if name not in {"id", "sha256", "sha1", *TYPED_FIELDS})
 
 
-def parse_approval_decision(entry: AuditRecord, requester: str) -> tuple[str, str] | None:
+def get_approval_decision(entry: AuditRecord, requester: str) -> tuple[str, str] | None:
     """Return the name and the issuer if the entry is a successful decision on an approval request of this owner.
 
     The issuer is empty if the entry does not record it.
     """
-    if entry.action not in _APPROVAL_DECISION_ACTIONS or not entry.status or entry.refused:
+    if entry.action not in APPROVAL_DECISION_ACTIONS or not entry.status or entry.refused:
         return None
-    name = entry.object.removeprefix(f"{requester}/")
-    is_of_longer_owner_name = "/" in name.partition("://")[0]
-    if name == entry.object or is_of_longer_owner_name:
+    entry = with_typed_fields(entry)
+    if entry.object_owner != requester:
         return None
-    issuer = _LEADING_ISSUER_FIELD.match(entry.detail)
-    return name, issuer[1] if issuer else ""
+    return entry.object.removeprefix(f"{requester}/"), entry.approval_issuer
 
 
 class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +47,7 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
         The copy names the team, but not its token, user or IP address. All other entries are returned unchanged.
         """
-        if self.owner is None or entry.owner in {self.owner, ""} or parse_approval_decision(entry, self.owner) is None:
+        if self.owner is None or entry.owner in {self.owner, ""} or get_approval_decision(entry, self.owner) is None:
             return entry
         return AuditRecord(
             number=entry.number,
@@ -60,6 +58,9 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
             object=entry.object,
             status=entry.status,
             detail=entry.detail,
+            object_kind=entry.object_kind,
+            object_owner=entry.object_owner,
+            approval_issuer=entry.approval_issuer,
         )
 
     def matches(self, entry: AuditRecord) -> bool:

@@ -7,16 +7,15 @@ from collections.abc import Mapping
 from http import HTTPStatus
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION
 from acme_manager.domain.audit.changes import CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX
 from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, SYSTEM_ACTOR, AuditRecord, format_actor_name
+from acme_manager.domain.audit.legacy import with_typed_fields
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.text.search import parse_pasted_host_names, parse_pasted_identifiers
-
-WORSE_ALERT_DETAIL_PREFIX = "the alert got worse: "
 
 _INFINITIVES: Mapping[str, str] = {
     "Aborted": "abort",
@@ -152,10 +151,8 @@ def format_audit_actor(entry: AuditRecord) -> str:
 
 
 def get_silenced_alert_title(entry: AuditRecord) -> str:
-    """Return the alert's title from the detail of an entry about a silence; empty for other entries."""
-    if entry.action == "problem.silence":
-        return entry.detail.partition("): ")[2]  # the end and the reason come first
-    return entry.detail.removeprefix(WORSE_ALERT_DETAIL_PREFIX) if entry.action == "problem.unsilence" else ""
+    """Return the alert's title for an entry about a silence; empty for other entries."""
+    return with_typed_fields(entry).alert_title
 
 
 def format_audit_object(entry: AuditRecord, token_names: Mapping[str, str]) -> str:
@@ -193,7 +190,7 @@ class AuditTextFilter:
     def _matches_object(self, entry: AuditRecord, text: str) -> bool:
         names = [entry.object, format_audit_object(entry, self._token_names)]
         if entry.action == RESTORE_ACTION:  # a restore under a new name has no second entry for that name
-            names.append(entry.detail.removeprefix(TRANSFER_TARGET_PREFIX))
+            names.append(with_typed_fields(entry).moved_to)
         return text in normalize_for_search("\n".join(names))
 
     def _names_identifier(self, entry: AuditRecord) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from typing import Any
 
 import attrs
 import msgspec
@@ -12,6 +13,7 @@ from acme_manager.domain.audit.actions import (
     KEY_READ_ACTION,
 )
 from acme_manager.domain.audit.entries import (
+    TYPED_FIELDS,
     AuditRecord,
 )
 
@@ -47,7 +49,8 @@ class _RepeatedEntryCounter:
             self._groups[key] = _RepeatedEntryGroup(entry.at)
             return True
         if group.last is not None and group.last.owner != entry.owner:  # owners must not learn about each other
-            entry = attrs.evolve(entry, owner="", object="", object_token_name="", names="", issuer="")
+            blank: dict[str, Any] = dict.fromkeys(TYPED_FIELDS, "")
+            entry = attrs.evolve(entry, owner="", object="", object_token_name="", names="", issuer="", **blank)
         group.last = entry
         group.count += 1
         return False

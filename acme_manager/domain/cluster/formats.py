@@ -89,6 +89,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 27 | the entries of `kept-entries` move into collections; older leaders would find that record empty |
 | 27 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
+| 27 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
 | 27 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
 """
@@ -155,6 +156,7 @@ COMPROMISED_KEY_BATCHES = 26
 COLLECTIONS = 27
 MICROSOFT_365_RECEIVERS = 27
 OBJECT_IDENTITIES = 27
+AUDIT_SUBJECTS = 27
 NEWEST = 27
 
 RECORD_OWNER = ".acme-manager"

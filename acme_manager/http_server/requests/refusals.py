@@ -11,7 +11,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from urllib.parse import parse_qsl
 
-from acme_manager.domain.audit.actions import DENIED_READ_ACTION, REFUSED_TOKEN_ACTION
+from acme_manager.domain.audit.actions import DENIED_READ_ACTION
 from acme_manager.domain.audit.certificates import format_audit_names
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.encoding import parse_json_object_or_none
@@ -33,7 +33,7 @@ async def collect_refused_parameters(services: Services, request: ApiRequest, st
         return
     if request.method in _READ_METHODS and (status != HTTPStatus.FORBIDDEN or not request.path.startswith("/api/")):
         return
-    if not (request.actor or services.audit.owners.owner_of(REFUSED_TOKEN_ACTION, request.refused_token_id)):
+    if not (request.actor or services.audit.subjects.identify_token(request.refused_token_id).owner):
         return
     body_fields = _parse_body_fields(request)
     # What the route has parsed takes precedence, so that surplus parameters don't disguise the target.
@@ -60,12 +60,10 @@ def _parse_body_fields(request: ApiRequest) -> Mapping[str, object]:
 
 
 def describe_refused_target(request: ApiRequest, action: str, caller_owner: str) -> dict[str, str]:
-    """Return the entry fields that follow from a refused request's parameters. An object from the route is kept.
+    """Return the entry fields that follow from a refused request's parameters, and as `target` the name they give.
 
     The entry stays with the caller's owner, so that no owner learns about the tokens of another owner.
     """
-    if action == DENIED_READ_ACTION and not request.path.startswith("/api/"):
-        return {"object": request.path}  # a page is denied as a whole
     parameters = request.refused_parameters
     is_certificate_read = action == DENIED_READ_ACTION and request.path.startswith(_CERTIFICATE_API_PATH)
     if is_certificate_read or action.startswith(("certificate.", "key.")):
@@ -74,9 +72,7 @@ def describe_refused_target(request: ApiRequest, action: str, caller_owner: str)
         fields = {}
     else:
         parts = (parameters[name] for name in _OBJECT_FIELDS if name in parameters)
-        fields = {"object": parameters.get("id") or "/".join(parts)}
-    if request.audit_object:
-        fields.pop("object", None)
+        fields = {"target": parameters.get("id") or "/".join(parts)}
     return {name: value for name, value in fields.items() if value}
 
 
@@ -88,7 +84,7 @@ def _describe_certificate(parameters: Mapping[str, str], caller_owner: str) -> d
     key = CertificateId(owner, issuer, domain, name).key if owner and (name or domain) else parameters.get("id", "")
     return {
         "owner": caller_owner or owner,
-        "object": key,
+        "target": key,
         "issuer": issuer,
         "names": format_audit_names(domain, parameters.get("san", "")),
     }

@@ -16,12 +16,14 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sanitize_audit_text
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.audit.subjects import AuditSubject, get_subject_ref
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.errors import ApprovalPending, NodeBusy, NotAuthenticated, Unavailable
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.audit.change import AuditedChange
+from acme_manager.services.audit.subjects import AuditSubjects
 from acme_manager.services.wiring import Services
 
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
@@ -64,9 +66,9 @@ class ApiRequest(TrioRequest):
     is_served_as_leader: bool = False  # True once this node runs the request as a write
     audited_change: AuditedChange | None = None  # set once this node runs the request as a write
     audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
-    audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
+    _audit_subject: AuditSubject | None = None  # as named by the route; takes precedence over the URL and the body
+    _found_audit_subject: tuple[AuditSubject, AuditSubject] | None = None  # a name, and its object at the last lookup
     audit_detail: str = ""  # a description of the changes
-    audit_certificate: Certificate | None = None  # the version that the request has downloaded or restored
     audit_fields: Mapping[str, str] = {}  # further fields of the entry, such as `serial` and `names`
     refused_body: bytes = b""  # drained after a refusal
     refused_parameters: Mapping[str, str] = {}  # see refusals.py
@@ -135,6 +137,26 @@ class ApiRequest(TrioRequest):
     async def read_body_bytes(self, *, cache: bool = True) -> bytes:
         """Return the body. Raises HTTPException if the body is too large or does not arrive in time."""
         return cast("bytes", await self.get_data(cache=cache, as_text=False))
+
+    @property
+    def audit_subject(self) -> AuditSubject | None:
+        """The subject that the route has named, if any."""
+        return self._audit_subject
+
+    def set_audit_subject(self, subject: AuditSubject | None) -> None:
+        """Say what the request is about. The entry's object, names, owner and visibility follow from the subject."""
+        self._audit_subject = subject
+
+    def resolve_audit_subject(self, subject: AuditSubject, subjects: AuditSubjects) -> AuditSubject:
+        """Return the object that a name stands for, or stood for before the request has removed the object.
+
+        The provisional entry resolves the name before the request's first write.
+        """
+        found = subjects.find(subject)
+        if found is not None:
+            self._found_audit_subject = subject, found
+        name, last_found = self._found_audit_subject or (subject, subject)
+        return last_found if get_subject_ref(name) == get_subject_ref(subject) else subject
 
     def set_audit_detail(self, detail: str) -> None:
         """Set the description of the request's changes for the audit log."""
@@ -205,7 +227,8 @@ def _iter_header_credentials(request: ApiRequest) -> Iterator[str]:
 
 def _iter_url_and_name_values(request: ApiRequest) -> Iterator[str]:
     query_values = (value for _, value in request.args.items(multi=True))
-    texts = (*request.path.split("/"), *query_values, request.audit_object, *request.certificate_names.values())
+    subject_name = get_subject_ref(request.audit_subject).name if request.audit_subject else ""
+    texts = (*request.path.split("/"), *query_values, subject_name, *request.certificate_names.values())
     return (text for text in texts if len(text) >= _MIN_CREDENTIAL_LENGTH)
 
 
@@ -233,7 +256,7 @@ def build_audit_origin(request: ApiRequest, services: Services) -> AuditOrigin:
 def describe_operation_creator() -> str:
     """Return the sender's name for a bulk operation. It includes a token's name, as the token may be revoked first."""
     request = current_request()
-    token_name = current_services().audit.owners.get_token_name(request.actor.removeprefix("token "))
+    token_name = current_services().audit.subjects.identify_token(request.actor.removeprefix("token ")).name
     if not token_name:
         return request.actor_display_name
     if token_name.endswith(f"/{request.purpose}"):  # the token has no description

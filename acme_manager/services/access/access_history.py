@@ -9,15 +9,15 @@ import attrs
 import trio
 
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.audit.actions import RENAME_ACTION, RESTORE_ACTION, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.actions import RESTORE_ACTION
 from acme_manager.domain.audit.entries import AuditRecord, format_actor_name
+from acme_manager.domain.audit.legacy import with_typed_fields
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.services.audit.log import AuditLog
 
 _SEARCH_TIMEOUT_SECONDS = 10.0
 _PAGE_ENTRIES = 1000
 _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
-_MOVE_ACTIONS = frozenset({"certificate.transfer", RENAME_ACTION, RESTORE_ACTION})
 _SETTING_KINDS = {"receiver": "Notification receiver", "issuer": "Issuer", "dns_credentials": "DNS credentials"}
 _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
 
@@ -50,7 +50,8 @@ class AccessHistory:
         """Take note of the next older entry. A request that has failed on the server may still have had its effect."""
         if 400 <= entry.status < 500:
             return
-        if entry.action in _MOVE_ACTIONS and entry.detail.startswith(TRANSFER_TARGET_PREFIX):
+        entry = with_typed_fields(entry)
+        if entry.moved_to:
             self._add_transfer(entry)
         if entry.action.startswith("token.") and entry.owner:
             self.owner_by_token.setdefault(entry.object, entry.owner)
@@ -64,7 +65,7 @@ class AccessHistory:
 
     def _add_transfer(self, entry: AuditRecord) -> None:
         old_key = entry.object
-        new_key = entry.detail.removeprefix(TRANSFER_TARGET_PREFIX)
+        new_key = entry.moved_to
         current_keys = set(self._keys_after_transfers.get(new_key, {new_key}))
         for current_key in current_keys:
             self.former_keys[current_key].add(old_key)

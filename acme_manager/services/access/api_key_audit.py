@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, DEFAULT_API_KEY_PURPOSE
 from acme_manager.services.audit.log import AuditLog
@@ -63,6 +64,6 @@ class ApiKeyChangeAuditor:
             return
         previous_keys = previous.keys
         for digest in sorted(previous_keys.keys() - current_keys.keys()):
-            self.audit.record_system_action("api_key.remove", previous_keys[digest])
+            self.audit.record_system_action("api_key.remove", Ref(kind=ObjectKind.API_KEY, name=previous_keys[digest]))
         for digest in sorted(current_keys.keys() - previous_keys.keys()):
-            self.audit.record_system_action("api_key.add", current_keys[digest])
+            self.audit.record_system_action("api_key.add", Ref(kind=ObjectKind.API_KEY, name=current_keys[digest]))

@@ -328,7 +328,7 @@ class HostTokenBinder:
 
     async def _bind_token(self, token: Token, added: Sequence[Ref], removed_key: str = "") -> None:
         certificate_keys = sorted({*token.certificates, *(ref.name for ref in added)} - {removed_key})
-        with record_system_change(self.audit, "token.bind", token.id, " ".join(certificate_keys)):
+        with record_system_change(self.audit, "token.bind", token, " ".join(certificate_keys)):
             await self.tokens.bind_to_certificates(token.id, added, removed_key)
 
     async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:

@@ -13,7 +13,9 @@ from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialO
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import Token, has_token_expired, remove_creator_from_purpose
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.audit.subjects import AuditSubject
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
@@ -30,8 +32,8 @@ from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 
-AuditRecorder = Callable[[str, str, str], None]
-"""Records a step in the audit log, given the action, its object and the owner."""
+AuditRecorder = Callable[[str, AuditSubject, str], None]
+"""Records a step in the audit log, given the action, its subject and the owner."""
 
 
 class InUseDecision(enum.StrEnum):
@@ -159,9 +161,9 @@ class Offboarding:
             pending_csrs=[certificate for certificate in review.pending_csrs if certificate.key in pending.csr_keys],
         )
 
-        def record(action: str, object: str, owner: str) -> None:
+        def record(action: str, subject: AuditSubject, owner: str) -> None:
             detail = f"interrupted offboarding of {person.name} by {pending.successor.creator}"
-            self.audit.record_action(actor=SYSTEM_ACTOR, action=action, object=object, owner=owner, detail=detail)
+            self.audit.record_action(actor=SYSTEM_ACTOR, action=action, subject=subject, owner=owner, detail=detail)
 
         await self._apply(pending, confirmed, record)
 
@@ -173,7 +175,7 @@ class Offboarding:
         await self._end_credentials(request, kept_ids, result, record)
         for certificate in review.pending_csrs:  # otherwise, a colleague would buy a certificate for the person's key
             await self.csrs.delete_host_csr(certificate.id)
-            record("certificate.cancel_csr", certificate.key, certificate.owner)
+            record("certificate.cancel_csr", certificate.id, certificate.owner)
         await self._hand_over_accounts(request, kept_ids, result, record)
         await self._hand_over_tokens(request, kept_ids, result, record)
         return result
@@ -234,12 +236,12 @@ class Offboarding:
         for command in credentials.install_commands:
             with suppress(NotFound, Conflict):  # the command has just expired, or a host's token is on its way
                 await self.invitations.cancel_invitation(command.id, request.successor.creator)
-                record("host.cancel_invitation", command.certificate.key, command.certificate.owner)
+                record("host.cancel_invitation", command.certificate, command.certificate.owner)
                 result.ended.append(command.id)
         for account in credentials.accounts:
             if account.id not in kept_ids:
                 await self.acme_clients.deactivate_account(account.id)
-                record("acme_account.deactivate", account.id, account.owner)
+                record("acme_account.deactivate", Ref(kind=ObjectKind.ACME_ACCOUNT, name=account.id), account.owner)
                 result.ended.append(account.id)
         listing = self.tokens.create_path_listing()
         for reviewed in credentials.tokens:
@@ -247,7 +249,7 @@ class Offboarding:
             if token.id not in kept_ids:
                 with suppress(TokenNotFound):  # revoked by another request
                     await self.tokens.revoke_token(token.id, listing=listing)
-                    record("token.revoke", token.id, token.username)
+                    record("token.revoke", token, token.username)
                 result.ended.append(token.id)
 
     async def _hand_over_accounts(
@@ -257,7 +259,7 @@ class Offboarding:
             if account.id in kept_ids:
                 origin = (account.origin or UNKNOWN_ADMINISTRATOR).with_creator_of(request.successor)
                 await self.acme_clients.set_account_origin(account.id, origin)
-                record("acme_account.hand_over", account.id, account.owner)
+                record("acme_account.hand_over", Ref(kind=ObjectKind.ACME_ACCOUNT, name=account.id), account.owner)
                 result.handed_over.append(account.id)
 
     async def _hand_over_tokens(
@@ -282,5 +284,5 @@ class Offboarding:
                     raise
                 result.error = f"the token {token.id} was not handed over: {error}. Repeat the offboarding"
                 return
-            record("token.hand_over", token.id, token.username)
+            record("token.hand_over", token, token.username)
             result.handed_over.append(token.id)

@@ -11,6 +11,7 @@ import structlog
 
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import TokenNotFound
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.install_commands import InstallCommands
@@ -61,7 +62,7 @@ class TeamDeletion:
         if self.teams.list_teams().get(owner) != deletion.team:  # already deleted, or edited since
             return
         record = partial(self.audit.record_action, actor=SYSTEM_ACTOR, owner=owner, detail="interrupted team deletion")
-        await self._end_credentials(deletion, lambda token: record(action="token.revoke", object=token.id))
+        await self._end_credentials(deletion, lambda token: record(action="token.revoke", subject=token))
         if deletion.token_ids is not None and self.list_team_tokens(owner):
             _log.warning(
                 "an interrupted team deletion was not finished, because the team has new tokens, which would lose the "
@@ -70,7 +71,7 @@ class TeamDeletion:
             )
             return
         await self._remove_team(owner)
-        record(action="team.remove", object=owner)
+        record(action="team.remove", subject=Ref(kind=ObjectKind.TEAM, name=owner))
 
     async def _end_credentials(self, deletion: PendingTeamDeletion, on_revoked: Callable[[Token], None]) -> None:
         await self.install_commands.cancel_commands_of_owner(deletion.owner, "the deletion of its team")

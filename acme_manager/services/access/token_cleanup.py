@@ -114,7 +114,7 @@ class ExpiredTokenCleaner:
 
     async def _try_remove_token(self, listing: TokenPathListing, token: Token) -> AcmeManagerError | None:
         try:
-            with record_system_change(self._audit, "token.expire", token.id):
+            with record_system_change(self._audit, "token.expire", token):
                 is_removed = await self._tokens.remove_expired_token(token.id, listing)
             if is_removed:
                 self._removed_counter.inc()

@@ -186,8 +186,8 @@ class CertificateAudit:
         return self.log.build_entry(
             id=derive_entry_id(action, *_identify_version(certificate)),
             action=action,
-            owner=certificate.owner,
-            object=certificate.key,
+            subject=certificate,
+            reason=reason,
             detail=describe_field_changes(None, detail_fields),
             **build_version_fields(certificate),
             **origin.to_entry_fields(),

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
+from typing import Any
 
 import attrs
 import trio
@@ -22,6 +23,7 @@ from acme_manager.domain.audit.entries import (
     AuditOrigin,
     AuditRecord,
 )
+from acme_manager.domain.audit.subjects import AuditSubject
 from acme_manager.errors import Unavailable
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.audit.log import AuditLog, generate_entry_id
@@ -162,6 +164,10 @@ def _merge_entries(request: AuditRecord, certificate: AuditRecord) -> AuditRecor
         id=certificate.id,
         owner=certificate.owner,
         object=request.object or certificate.object,
+        object_kind=certificate.object_kind,
+        object_uid=certificate.object_uid,
+        object_owner=certificate.object_owner,
+        reason=certificate.reason,
         serial=certificate.serial,
         names=certificate.names,
         issuer=certificate.issuer,
@@ -172,12 +178,15 @@ def _merge_entries(request: AuditRecord, certificate: AuditRecord) -> AuditRecor
 
 
 @contextmanager
-def record_system_change(log: AuditLog, action: str, object: str, detail: str = "") -> Iterator[None]:
+def record_system_change(
+    log: AuditLog, action: str, subject: AuditSubject, detail: str = "", **fields: Any
+) -> Iterator[None]:
     """Record the block as an automatic action of the server, if the block writes to storage."""
+    subject = log.subjects.find(subject) or subject  # the block may remove the subject
 
     def describe(status: int, error: str = "") -> AuditRecord:
         return log.build_entry(
-            actor=SYSTEM_ACTOR, action=action, object=object, detail=detail, status=status, error=error
+            actor=SYSTEM_ACTOR, action=action, subject=subject, detail=detail, status=status, error=error, **fields
         )
 
     change = AuditedChange(log, describe)

@@ -11,10 +11,11 @@ import json
 import math
 import secrets
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from http import HTTPStatus
 from typing import Any
 
 import attrs
@@ -23,22 +24,26 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION
-from acme_manager.domain.audit.certificates import build_default_certificate_fields
+from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION, TRANSFER_SOURCE_PREFIX
+from acme_manager.domain.audit.certificates import describe_departure
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
 from acme_manager.domain.audit.entries import (
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
+    TYPED_FIELDS,
     AuditRecord,
     audit_entry_from_json,
     audit_entry_to_json,
+    audit_entry_to_public_json,
     build_gap_entry,
     collect_key_read_ids,
     exclude_known_entries,
     find_missing_entries,
 )
 from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.domain.audit.subjects import AuditSubject, build_identity_fields, describe_subject, get_subject_ref
 from acme_manager.domain.audit.throttle import AuditRepeatThrottle
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
@@ -53,8 +58,8 @@ from acme_manager.services.audit.outbox import (
     open_outbox_journal,
 )
 from acme_manager.services.audit.outcomes import resolve_outcomes
-from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.audit.segments import AuditChainVerification, AuditPage, AuditSegmentStore, search_audit_log
+from acme_manager.services.audit.subjects import AuditSubjects
 from acme_manager.services.audit.write_ahead import WriteAheadRecord
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.backoff import Backoff
@@ -117,7 +122,7 @@ class AuditLog:
     Enter `subscribed` before use. The leader must also run `__call__`.
     """
 
-    def __init__(self, deps: NodeDeps, metrics: AuditMetrics, owners: AuditObjectOwnerResolver) -> None:
+    def __init__(self, deps: NodeDeps, metrics: AuditMetrics, subjects: AuditSubjects) -> None:
         """Create the log. Entries that storage can't accept yet are buffered in the local certificate directory."""
         buffer_dir = deps.context.settings.common.rootpath_certificate
         node = deps.ring.name
@@ -126,7 +131,7 @@ class AuditLog:
         self._clock = deps.clock
         self._metrics = metrics
         self._log_message = "test copy event" if deps.is_test_copy else "audit"  # log shippers forward "audit"
-        self.owners = owners
+        self.subjects = subjects
         self._segments = AuditSegmentStore(deps.storage, deps.certificate_prefix)
         self._inbox = AuditInbox(deps.storage, deps.certificate_prefix)
         self._journal = AuditJournal(buffer_dir, node)
@@ -157,29 +162,41 @@ class AuditLog:
         with self._ring.watch(_PREFIX, self._on_map_change):
             yield
 
-    def build_entry(self, **fields: Any) -> AuditRecord:
-        """Return an entry for this moment and node. Without an `owner`, the entry belongs to its object's owner."""
-        object_owner = self.owners.owner_of(fields["action"], fields.get("object", ""))
-        fields["owner"] = fields.get("owner") or object_owner
-        fields["actor_token_name"] = self.owners.get_actor_token_name(fields.get("actor", ""))
-        fields["account_token_id"] = self.owners.get_account_token_id_of_actor(fields.get("actor", ""))
-        if fields["action"].startswith("token.") and fields["owner"] == object_owner:
-            fields["object_token_name"] = self.owners.get_token_name(fields.get("object", ""))
-        fields.setdefault("id", generate_entry_id())
-        entry = AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, **fields)
-        return self._add_certificate_fields(entry)
+    def build_entry(
+        self, *, action: str, subject: AuditSubject | None = None, redact: Callable[[str], str] = str, **fields: Any
+    ) -> AuditRecord:
+        """Return an entry for this moment and node. Without an `owner`, the entry belongs to its subject's owner.
 
-    def _add_certificate_fields(self, entry: AuditRecord) -> AuditRecord:
-        """Identify an entry's certificate, except in a refusal, whose caller may read the entry."""
-        certificate = self.owners.find_certificate(entry.action, entry.object)
-        if certificate is None or certificate.owner != entry.owner or entry.names or entry.refused:
-            return entry
-        fields: dict[str, Any] = build_default_certificate_fields(entry.action, certificate)
-        return attrs.evolve(entry, **fields)
+        `fields` are those of an AuditRecord, except for the identity of the subject. `redact` removes secrets from the
+        subject's name.
+        """
+        if "object" in fields:
+            raise TypeError("an audit entry takes a subject, from which its object follows")
+        fields = {"id": generate_entry_id(), **self.subjects.describe_actor(fields.get("actor", "")), **fields}
+        if subject is not None:
+            subject = self.subjects.find(subject) or subject
+            ref = get_subject_ref(subject)
+            ref = msgspec.structs.replace(ref, name=redact(ref.name), owner=redact(ref.owner))
+            fields |= build_identity_fields(action, ref)
+            fields["owner"] = fields.get("owner") or ref.owner
+            if fields["owner"] == ref.owner and not fields.get("names"):
+                fields |= describe_subject(
+                    action, subject, is_refused=fields.get("status", 0) >= HTTPStatus.BAD_REQUEST
+                )
+        if self._ring.get_data_format() < formats.AUDIT_SUBJECTS:
+            fields = {name: value for name, value in fields.items() if name not in TYPED_FIELDS}
+        return AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, action=action, **fields)
 
-    def record_action(self, **fields: Any) -> None:
-        """Record an action that has just happened. `fields` are those of an AuditRecord. Never raises."""
-        self.record_entry(self.build_entry(**fields))
+    def record_move(self, action: str, moved: Certificate, previous: CertificateId, **fields: Any) -> None:
+        """Record a rename or transfer under both IDs, so that both owners see an entry."""
+        subject, departure = describe_departure(moved, previous)
+        self.record_action(action=action, subject=subject, **departure, **fields)
+        detail = TRANSFER_SOURCE_PREFIX + previous.key
+        self.record_action(action=action, subject=moved, moved_from=previous.key, detail=detail, **fields)
+
+    def record_action(self, *, action: str, subject: AuditSubject | None = None, **fields: Any) -> None:
+        """Record an action that has just happened. `fields` are those of `build_entry`."""
+        self.record_entry(self.build_entry(action=action, subject=subject, **fields))
         change = get_current_change()
         if change is not None:
             change.note_further_entry()
@@ -240,10 +257,10 @@ class AuditLog:
     def _list_unstored_entries(self) -> list[AuditRecord]:
         return [*self._adopted, *self._unstored_entries_in_map(), *self._queue]
 
-    def record_system_action(self, action: str, object: str, *, detail: str = "") -> None:
+    def record_system_action(self, action: str, subject: AuditSubject | None, **fields: str) -> None:
         """As the leader, record an action that the server took automatically."""
         if self._ring.is_leader():
-            self.record_action(actor=SYSTEM_ACTOR, action=action, object=object, detail=detail)
+            self.record_action(actor=SYSTEM_ACTOR, action=action, subject=subject, **fields)
 
     async def run_outbox_and_throttle(self) -> None:
         """Deliver this node's entries to the leader, and record throttled entries.
@@ -343,7 +360,7 @@ class AuditLog:
                 await self.commit()
 
     def _log_and_count_entry(self, entry: AuditRecord) -> None:
-        _log.info(self._log_message, **audit_entry_to_json(entry))
+        _log.info(self._log_message, **audit_entry_to_public_json(entry))
         self._metrics.recorded.labels(entry.action).inc(entry.count)
 
     def _enqueue_entry(self, entry: AuditRecord) -> None:
@@ -376,7 +393,7 @@ class AuditLog:
         _log.error(
             "audit log entry dropped before it was stored: too many entries are waiting for storage. This log line "
             "contains the dropped entry. Check that storage is reachable and unsealed",
-            **audit_entry_to_json(entry),
+            **audit_entry_to_public_json(entry),
         )
 
     def _count_lost_entry(self, entry: AuditRecord) -> None:
@@ -458,7 +475,7 @@ class AuditLog:
         checked = list(self._adopted)
         for entry in await self._requeue_missing_entries(head, checked):
             _log.info(
-                self._log_message, **audit_entry_to_json(entry)
+                self._log_message, **audit_entry_to_public_json(entry)
             )  # its node may have failed before it logged the entry
         checked_set = set(checked)
         self._adopted = [entry for entry in self._adopted if entry not in checked_set]
@@ -496,7 +513,7 @@ class AuditLog:
             "audit log entry can't be stored because it is too large, and was dropped. This log line contains the "
             "entry; keep the line if you need a complete audit trail",
             reason=str(error),
-            **audit_entry_to_json(entry),
+            **audit_entry_to_public_json(entry),
         )
         self._publish_last_stored_number(entry.number)
 
@@ -616,6 +633,7 @@ class AuditLog:
             )
             return
         self._slots[key] = entry
+        self.subjects.note_logged_entry(entry)
         if entry.action == GAP_ACTION:
             self._metrics.last_gap.set(entry.at / 1000)
         self._newest = max(self._newest or 0, entry.number)

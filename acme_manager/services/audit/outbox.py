@@ -25,6 +25,7 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.domain.audit.chain import parse_segment_entries
 from acme_manager.domain.audit.entries import AuditRecord, audit_entry_from_json, audit_entry_to_json
 from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.refs import Ref
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.ports.storage import Storage
@@ -291,17 +292,20 @@ class AuditedCommand:
 
     command: str
     action: str
-    object: str = ""
+    subject: Ref | None = None
     detail: str = ""
 
     def to_audit_record(self, error: BaseException | None = None) -> AuditRecord:
-        """Return the entry for the audit log; `error` is why the command has failed."""
+        """Return the entry for the audit log; `error` is why the command has failed.
+
+        The entry has no typed fields, because a command does not know the data format of the cluster.
+        """
         host = socket.gethostname()
         return AuditRecord(
             at=to_unix_milliseconds(SystemClock().now()),
             actor=f"{describe_invoking_user(os.environ)} on {host}, acme-manager-server {self.command}",
             action=self.action,
-            object=self.object,
+            object=self.subject.name if self.subject else "",
             detail=self.detail,
             status=_FAILED_STATUS if error else 0,
             error=str(error or ""),

@@ -6,7 +6,7 @@ from functools import partial
 
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.audit.log import AuditLog, AuditMetrics
-from acme_manager.services.audit.owners import AuditObjectOwnerResolver
+from acme_manager.services.audit.subjects import AuditSubjects
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _PURGE_INTERVAL_SECONDS = 3600.0
@@ -16,8 +16,8 @@ def make_audit_log(deps: NodeDeps, acme_clients: AcmeClientQueries) -> AuditLog:
     """Create the audit log, and register its background tasks."""
     context = deps.context
     tasks = deps.tasks
-    owners = AuditObjectOwnerResolver(deps.state, acme_clients.get_account_token_id)
-    audit = AuditLog(deps, AuditMetrics(context.registry), owners)
+    subjects = AuditSubjects(deps, acme_clients.get_account_token_id)
+    audit = AuditLog(deps, AuditMetrics(context.registry), subjects)
     tasks.add_subscriptions(audit.subscribed)
     purge_expired = partial(audit.purge_expired_entries, context.flags.audit_keep)
     tasks.on_every_node.add_loops(

@@ -13,7 +13,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.labels import apply_label_changes, validate_labels
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE
 from acme_manager.domain.request_bodies import LabelParams, OperationParams
@@ -136,11 +136,11 @@ class BulkMetadataChanges:
         return await apply_bulk_change(relabel_certificate, to_change, selected=selected, is_preview=params.preview)
 
     async def transfer_certificates(
-        self, params: OperationParams, on_transferred: Callable[[str, str], None]
+        self, params: OperationParams, on_transferred: Callable[[Certificate, CertificateId], None]
     ) -> BulkChangeResult:
         """Transfer the selected certificates to the owner `params.to`.
 
-        `on_transferred` receives each certificate's old and new key. Raises InvalidRequest, NotLeader,
+        `on_transferred` receives each moved certificate and its previous ID. Raises InvalidRequest, NotLeader,
         StorageUnavailable.
         """
         await self.operations.wait_until_current()
@@ -151,6 +151,6 @@ class BulkMetadataChanges:
         async def check_and_transfer(certificate: Certificate) -> None:
             moved = await self.moves.move(certificate, replace(certificate, owner=params.to), preview=params.preview)
             if not params.preview:
-                on_transferred(certificate.key, moved.key)
+                on_transferred(moved, certificate.id)
 
         return await apply_bulk_change(check_and_transfer, to_transfer, selected=selected, is_preview=params.preview)

@@ -15,6 +15,7 @@ import msgspec
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.audit.legacy import with_typed_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
@@ -54,7 +55,11 @@ class SharedNameMonitor:
         shared = await find_shared_names(self.deps.state, certificates)
         for shared_name in shared:
             self.audit.record_system_action(
-                "certificate.share", shared_name.existing_key, detail=f"{shared_name.name} {shared_name.new_key}"
+                "certificate.share",
+                CertificateId.from_key(shared_name.existing_key),
+                detail=f"{shared_name.name} {shared_name.new_key}",
+                shared_name=shared_name.name,
+                shared_with=shared_name.new_key,
             )
         return {"names": len(shared)}
 
@@ -67,8 +72,9 @@ class SharedNameMonitor:
             for revocation in self.audit.recent_entries_for_action("certificate.revoke")
             if not revocation.refused
         }
-        for entry in self.audit.recent_entries_for_action("certificate.share"):
-            name, _, new = entry.detail.partition(" ")
+        for entry in map(with_typed_fields, self.audit.recent_entries_for_action("certificate.share")):
+            name = entry.shared_name
+            new = entry.shared_with
             until = from_unix_milliseconds(entry.at) + _ALERT_DURATION
             if (
                 now < until

@@ -221,7 +221,7 @@ class _CleanupRun:
         else:  # as a job of that certificate, so that no order for it writes a version at the same time
             work = partial(self._remove_versions, secret, decisions)
             detail = "versions: " + " ".join(str(decision.version) for decision in decisions)
-            with record_system_change(self.cleanup.audit, "certificate.clean_up", secret.id.key, detail):
+            with record_system_change(self.cleanup.audit, "certificate.clean_up", secret.id, detail):
                 await self.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
 
     async def _remove_versions(

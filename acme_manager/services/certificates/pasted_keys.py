@@ -172,7 +172,7 @@ class PastedKeyRemover:
             ),
         )
         self.audit.record_system_action(
-            "key.removed", id.key, detail="the private key had been pasted into the certificate's metadata"
+            "key.removed", id, detail="the private key had been pasted into the certificate's metadata"
         )
         return 1
 

@@ -292,7 +292,7 @@ class ApprovalRequestQueue:
             actor=_get_requester(queued),
             action="certificate.update" if queued.edited else "certificate.request",
             owner=queued.owner,
-            object=queued.certificate_id.key,
+            subject=queued.certificate_id,
             status=status.value,
             error=error,
             detail="submitted automatically after approval",

@@ -98,10 +98,6 @@ class CertificateReader:
             if not any(map(collect_certificate_names(certificate.domain, certificate.san).isdisjoint, name_variants))
         ]
 
-    def exists(self, key: str) -> bool:
-        """Return True if a current certificate has this key."""
-        return self._state.certificates.get(key) is not None
-
     def is_visible(self, access: CertificateAccessFilter, key: str) -> bool:
         """Return True if the certificate with that key is visible; without a certificate, its latest request."""
         certificate = self._state.certificates.get(key)

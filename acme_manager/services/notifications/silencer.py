@@ -9,7 +9,8 @@ import attrs
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.silence import AlertSubject, find_covering_silence
-from acme_manager.domain.audit.text import WORSE_ALERT_DETAIL_PREFIX
+from acme_manager.domain.audit.actions import WORSE_ALERT_DETAIL_PREFIX
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience, OwnerFilter
 from acme_manager.services.alerts.grouping import group_overview_problems
@@ -42,7 +43,8 @@ class Silencer:
         async for silence in CooperativeIterator(silences):
             if any(map(silence.is_exceeded_by, subjects_by_alert)):
                 detail = WORSE_ALERT_DETAIL_PREFIX + silence.title
-                with record_system_change(self.audit, "problem.unsilence", silence.id, detail):
+                subject = Ref(kind=ObjectKind.SILENCE, name=silence.id)
+                with record_system_change(self.audit, "problem.unsilence", subject, detail, alert_title=silence.title):
                     await self.store.remove(silence.id)
 
     async def drop_silenced_alerts(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX
@@ -36,7 +38,10 @@ def make_notifier_and_dispatcher(
         owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST_ALERT_PREFIX)} or {""}
         is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
         # Name the host, so its owner sees the entry, too.
-        host = message.about[0].removeprefix(HOST_ALERT_PREFIX) if is_single_host else ""
+        host = None
+        if is_single_host:
+            owner, _, name = message.about[0].removeprefix(HOST_ALERT_PREFIX).partition("/")
+            host = build_owned_subject(ObjectKind.HOST, owner, name)
         if message.over:
             audit.record_system_action("problem.end", host, detail=message.title)
         else:

@@ -14,6 +14,7 @@ from acme_manager.actions.access.offboarding import (
     review_access,
 )
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.web.access.viewer import require_admin_or_auditor
@@ -64,7 +65,7 @@ async def submit_offboard(viewer: Viewer, form: Form) -> Response:
     """Offboard a person, and show the new secrets this once."""
     viewer.require_admin()
     person = parse_person(form["user"], form["api_key"])
-    current_request().audit_object = person.name
+    current_request().set_audit_subject(Ref(kind=ObjectKind.USER, name=person.name))
     form.require_typed_confirmation(person.name)
     result = await offboard_person(
         viewer, person, hand_over=form.get_values("hand_over"), in_use=form["in_use"], force=form.is_checked("force")

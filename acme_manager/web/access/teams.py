@@ -14,6 +14,7 @@ from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
 from acme_manager.http_server.requests.query import parse_query
@@ -170,7 +171,7 @@ async def show_delete_team_form(viewer: Viewer, form: Form, error: BaseException
 async def submit_delete_team(_viewer: Viewer, form: Form) -> Response:
     """Delete a team whose name was typed."""
     owner = form.sent.get("owner", "")
-    current_request().audit_object = owner
+    current_request().set_audit_subject(Ref(kind=ObjectKind.TEAM, name=owner))
     form.require_typed_confirmation(owner)
     revoke_tokens = form.is_checked("revoke_tokens")
     await delete_team_with_audit(owner, revoke_tokens=revoke_tokens)

@@ -36,6 +36,7 @@ from acme_manager.domain.access.token import (
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.http_server.endpoint import current_server_endpoint
@@ -300,7 +301,7 @@ async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
 
 def _get_managed_token(viewer: Viewer, form: Form) -> Token:
     """Return the token that a form refers to. Raises TokenNotFound, also if the viewer may not manage the token."""
-    current_request().audit_object = form["id"]
+    current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=form["id"]))
     viewer.require_token_manager(viewer.owner)
     token = current_services().access.tokens.get_token(form["id"])
     if not viewer.can_manage_tokens(token.username):

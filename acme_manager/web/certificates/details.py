@@ -156,7 +156,7 @@ def parse_and_audit_certificate_id(viewer: Viewer, fields: Mapping[str, str]) ->
         "domain": certificate_id.domain,
         "name": certificate_id.name,
     }
-    request.audit_object = certificate_id.key
+    request.set_audit_subject(certificate_id)
     if not viewer.can_see_owner(owner):
         raise CertificateNotFound(certificate_id.key)
     return certificate_id

@@ -15,8 +15,10 @@ from acme_manager.actions.certificates.key_compromise import (
     wait_for_lock_out_data,
 )
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import certificate_to_json
 from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.access.host_access import LockOutPlan
@@ -116,7 +118,7 @@ async def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:
     """Return the plan for the form's host. Raises NotFound, also for another owner's, and AdministratorsOnly."""
     owner = form.sent.get("owner", "")
     host = form.sent.get("host", "")
-    current_request().audit_object = f"{owner}/{host}"
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, host))
     viewer.require_token_manager(viewer.owner)
     if not viewer.can_manage_tokens(owner):
         raise NotFound(

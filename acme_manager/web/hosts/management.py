@@ -45,6 +45,7 @@ from acme_manager.domain.hosts.service_snippets import (
     build_agent_config_entry,
     get_entry_file_stem,
 )
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.search import SearchTerms, matches_search_terms, parse_search_terms
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.endpoint import current_server_endpoint, make_command_unattended
@@ -227,7 +228,7 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
     request = current_request()
     checkbox_values = (value.rpartition(":") for value in form.get_values(_MACHINE_FIELD))
     versions_by_token_id = {token_id: version for token_id, _, version in checkbox_values}
-    request.audit_object = ", ".join(versions_by_token_id)
+    request.set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=", ".join(versions_by_token_id)))
     tokens = [current_services().access.tokens.get_token(token_id) for token_id in versions_by_token_id]
     if not tokens or not all(viewer.can_manage_tokens(token.username) for token in tokens):
         raise InvalidRequest("select at least one machine", _MACHINE_FIELD)

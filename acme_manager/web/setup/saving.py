@@ -21,8 +21,10 @@ def require_editable(description: str, source: str = "storage") -> None:
 def keep_audit_entry() -> Iterator[None]:
     """Keep a test from changing the request's audit entry: the settings were saved, even if their test fails."""
     request = current_request()
-    entry = (request.audit_object, request.audit_detail, request.failure)
+    subject = request.audit_subject
+    outcome = (request.audit_detail, request.failure)
     try:
         yield
     finally:
-        request.audit_object, request.audit_detail, request.failure = entry
+        request.set_audit_subject(subject)
+        request.audit_detail, request.failure = outcome

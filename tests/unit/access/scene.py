@@ -60,6 +60,7 @@ from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
 from tests.unit.api.audit.helpers import audited
 from tests.unit.domain.discovery.samples import make_certificate, pem
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.services.world import NOW, MovableClock, certificate_params
 
 DOMAIN = "store.shop.example"
@@ -481,8 +482,8 @@ async def given_endpoint(scene: Scene) -> None:
 async def given_audit_entry(scene: Scene) -> None:
     async with audited(scene):
         key = scene.certificate.key
-        scene.services.audit.record_action(
-            action="certificate.renew", owner="shop", actor="API key", status=200, object=key
+        plant_entry(
+            scene.services.audit, action="certificate.renew", owner="shop", actor="API key", status=200, object=key
         )
         await trio.testing.wait_all_tasks_blocked()
 

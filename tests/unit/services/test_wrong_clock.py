@@ -19,6 +19,7 @@ from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.helpers import open_audited
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.services.cleaning import open_cleaning, secret
 from tests.unit.services.cleanup.samples import build_sample_storage
 from tests.unit.services.notifications.scene import make_dispatcher, scene
@@ -53,7 +54,7 @@ async def test_audit_log_is_not_pruned(autojump_clock: MockClock) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(audit, 1)
             for name in ("one", "two", "three"):
-                audit.record_action(actor="token x", action="token.create", object=name)
+                plant_entry(audit, actor="token x", action="token.create", object=name)
                 await trio.sleep(5)
             clock.ahead = 3 * YEAR
             await audit.purge_expired_entries(400 * 86400.0)

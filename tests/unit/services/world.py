@@ -31,7 +31,7 @@ from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog, AuditMetrics
-from acme_manager.services.audit.owners import AuditObjectOwnerResolver
+from acme_manager.services.audit.subjects import AuditSubjects
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
@@ -181,9 +181,7 @@ def audit_on(
     cluster, clock = cluster or SingleNode(), clock or FixedClock()
     settings = settings_with(CommonConfig(rootpath_certificate=folder))
     base = make_partial_deps(storage or MemoryStorage(clock), cluster, clock, settings)
-    return AuditLog(
-        base, AuditMetrics(registry or CollectorRegistry()), AuditObjectOwnerResolver(base.state, lambda _account: "")
-    )
+    return AuditLog(base, AuditMetrics(registry or CollectorRegistry()), AuditSubjects(base, lambda _account: ""))
 
 
 @attrs.frozen(kw_only=True)

@@ -39,6 +39,7 @@ from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW, certificate_params, with_limits
 
@@ -203,8 +204,14 @@ async def _plant(api: Api, things: OwnerData) -> None:
             one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x"
         )
     fields = {name: mark(f"audit{name}") for name in ("object", "error", "source", "actor")}
-    services.audit.record_action(
-        action="certificate.renew", owner=owner, status=500, forwarded_for="", request_id=mark("id"), **fields
+    plant_entry(
+        services.audit,
+        action="certificate.renew",
+        owner=owner,
+        status=500,
+        forwarded_for="",
+        request_id=mark("id"),
+        **fields,
     )
 
 

@@ -16,6 +16,7 @@ from acme_manager.errors import StorageUnavailable
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.served import open_server
 from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.web.browser import administrator, owner
 
 EXPORT = "/api/v1/audit/export"
@@ -25,8 +26,13 @@ MAX_REPLICATED_ENTRIES = 1000
 async def fill(api: Api, count: int) -> None:
     """Record `count` entries, to exceed the part of the log that is replicated to every node."""
     for number in range(count):
-        api.world.audit.record_action(
-            action="token.create", actor="API key", object=f"{number}", owner=f"o{number % 3}", status=201
+        plant_entry(
+            api.world.audit,
+            action="token.create",
+            actor="API key",
+            object=f"{number}",
+            owner=f"o{number % 3}",
+            status=201,
         )
         if number % 500 == 499:
             await trio.sleep(30)
@@ -57,7 +63,7 @@ async def test_export_includes_entries_that_are_only_in_storage(autojump_clock: 
 async def test_owners_export_own_entries_with_formulas_escaped(autojump_clock: MockClock) -> None:
     async with open_api() as api, audited(api):
         for username in ("alice", "bob"):
-            api.world.audit.record_action(action="token.create", owner=username, object="x", detail="=1+1", status=201)
+            plant_entry(api.world.audit, action="token.create", owner=username, object="x", detail="=1+1", status=201)
         own_export = await api.client.get(f"{EXPORT}?format=csv", headers=api.token())
         (row,) = csv.DictReader(io.StringIO(await own_export.get_data(as_text=True)))
         assert (row["owner"], row["detail"]) == ("alice", "'=1+1")
@@ -86,7 +92,7 @@ async def test_interrupted_export_fails_on_client(version: dict[str, bool]) -> N
     async with open_server() as server, audited(server.api):
         api = server.api
         for number in range(MAX_REPLICATED_ENTRIES + 500):
-            api.world.audit.record_action(action="token.create", object=f"{number}", status=201)
+            plant_entry(api.world.audit, action="token.create", object=f"{number}", status=201)
             if number % 100 == 99:
                 await api.world.audit._try_store_pending()
         real_search = api.world.audit.search

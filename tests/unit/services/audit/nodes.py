@@ -19,6 +19,7 @@ from acme_manager.storage.vault import count_json_strings
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.services.world import MovableClock, audit_on
 
 FOLDER = "certificates/.acme-manager/audit"
@@ -55,8 +56,8 @@ class AuditNode:
     registry: CollectorRegistry
 
     def does(self, object: str, **facts: Any) -> None:
-        self.audit.record_action(
-            **{"actor": "API key", "action": "token.create", "status": 201, "object": object, **facts}
+        plant_entry(
+            self.audit, **{"actor": "API key", "action": "token.create", "status": 201, "object": object, **facts}
         )
 
     def metric(self, name: str, **labels: str) -> float | None:

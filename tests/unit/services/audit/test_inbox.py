@@ -13,6 +13,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import Conflict, StorageUnavailable
 from acme_manager.services.audit.outbox import AuditedCommand, AuditInbox, describe_invoking_user
 from acme_manager.storage import keys
@@ -84,7 +85,13 @@ async def test_entries_survive_a_storage_outage_and_a_killed_node(autojump_clock
 async def test_command_entry_records_user_and_host(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
         inbox = AuditInbox(node_under_test.storage, "certificates")
-        await inbox.submit_batch([AuditedCommand("backup", "storage.backup", "/backups/today.age").to_audit_record()])
+        await inbox.submit_batch(
+            [
+                AuditedCommand(
+                    "backup", "storage.backup", Ref(kind=ObjectKind.FILE, name="/backups/today.age")
+                ).to_audit_record()
+            ]
+        )
         await inbox.submit_batch(
             [AuditedCommand("restore", "storage.restore").to_audit_record(Conflict("there is something already"))]
         )

@@ -17,6 +17,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.audit.entries import AuditGap, AuditRecord
 from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.services.audit.segments import AuditSegmentStore
@@ -327,7 +328,7 @@ async def test_follower_logs_its_entries_and_forwards_them_to_the_leader(
         with structlog.testing.capture_logs() as logged:
             node_under_test.does("one")
             node_under_test.does("refused", status=503)
-            node_under_test.audit.record_system_action("config.reload", "config.yml")
+            node_under_test.audit.record_system_action("config.reload", Ref(kind=ObjectKind.FILE, name="config.yml"))
         assert [line["object"] for line in logged] == ["one", "refused"]
         assert await node_under_test.search_results() == []
         async with leader(storage=node_under_test.storage) as other:
@@ -388,7 +389,9 @@ async def test_stored_entries_that_gossip_has_lost_are_shown(headless: bool, aut
 
 async def test_entry_that_an_earlier_release_has_stored_is_not_repeated(autojump_clock: MockClock) -> None:
     async with node() as first:
-        entry = first.audit.build_entry(action="certificate.issue", object="one", serial="1f")
+        entry = first.audit.build_entry(
+            action="certificate.issue", subject=Ref(kind=ObjectKind.CERTIFICATE, name="one"), serial="1f"
+        )
         first.audit.record_once(entry)
         await first.audit.commit()
     segments = AuditSegmentStore(first.storage, "certificates")

@@ -5,34 +5,23 @@ from __future__ import annotations
 import attrs
 import pytest
 
+from acme_manager.domain.audit.subjects import build_requested_subject
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
-from acme_manager.services.audit.log import AuditObjectOwnerResolver
 from tests.unit.services.world import ALICE, World, certificate_params, open_world, token_params
 
 
-def _owner_resolver(world: World) -> AuditObjectOwnerResolver:
-    return world.audit.owners
+def _get_owner(world: World, action: str, target: str) -> str:
+    return world.audit.build_entry(action=action, subject=build_requested_subject(action, target)).owner
 
 
-async def test_existing_and_recently_removed_objects_resolve_to_their_owner() -> None:
+async def test_existing_objects_resolve_to_their_owner() -> None:
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, certificate_params())
         token, _ = await world.tokens.create_token(token_params(username="bob"))
-        key, owner_of = stored.certificate.id.key, _owner_resolver(world).owner_of
-        expected = [
-            ("certificate.revoke", key, "alice"),
-            ("key.removed", key, "alice"),
-            ("token.revoke", token.id, "bob"),
-            ("team.change", "bob", "bob"),
-            ("team.answer", "bob/pay.example", "bob"),
-        ]
-        for removed in (False, True):
-            if removed:
-                await world.removal.delete(stored.certificate.id, revoke=False)
-                await world.tokens.revoke_token(token.id)
-                assert not world.state.certificates.keys()
-                assert not world.tokens.list_tokens()
-            assert [(action, object, owner_of(action, object)) for action, object, _ in expected] == expected
+        assert _get_owner(world, "key.removed", stored.certificate.key) == "alice"
+        assert _get_owner(world, "token.revoke", token.id) == "bob"
+        assert _get_owner(world, "team.change", "bob") == "bob"
+        assert _get_owner(world, "team.answer", "bob/pay.example") == "bob"
 
 
 @pytest.mark.parametrize(
@@ -49,7 +38,7 @@ async def test_existing_and_recently_removed_objects_resolve_to_their_owner() ->
 async def test_global_objects_have_no_owner(action: str, object: str) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, certificate_params())
-        assert _owner_resolver(world).owner_of(action, object) == ""
+        assert _get_owner(world, action, object) == ""
 
 
 async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
@@ -68,14 +57,10 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
             (CertificateSelector(all=True), ""),
         ):
             world.state.operations.publish("1", attrs.evolve(operation, selector=selector))
-            assert _owner_resolver(world).owner_of("operation.pause", "1") == owner
+            assert _get_owner(world, "operation.pause", "1") == owner
 
 
-async def test_only_the_last_thousand_removals_are_remembered() -> None:
+async def test_a_writer_cannot_choose_the_object() -> None:
     async with open_world() as world:
-        tokens = [attrs.evolve(ALICE, id=f"{number}") for number in range(1001)]
-        for token in tokens:
-            world.state.tokens.publish(token.id, token)
-            world.state.tokens.unpublish(token.id)
-        owners = [_owner_resolver(world).owner_of("token.revoke", token.id) for token in tokens]
-        assert owners == ["", *["alice"] * 1000]
+        with pytest.raises(TypeError, match="takes a subject"):
+            world.audit.record_action(action="token.revoke", object="1")

@@ -48,7 +48,7 @@ async def test_copy_runs_no_worker_that_reaches_production(is_copy, autojump_clo
         outgoing = {"renewal", "revocations", "left TXT records", "endpoint checks", "notifications", "issuer health"}
         assert workers & outgoing == (set() if is_copy else outgoing)
         with capture_logs() as log:
-            api.services.audit.record_system_action("problem.begin", "")
+            api.services.audit.record_system_action("problem.begin", None)
         assert any(line["event"] == "audit" for line in log) != is_copy
 
 

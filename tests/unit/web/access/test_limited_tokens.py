@@ -16,6 +16,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.access.helpers import configure
@@ -153,13 +154,11 @@ def words_of(page: Any) -> set[str]:
 async def test_audit_log_shows_only_covered_certificates_and_own_actions() -> None:
     async with open_with_two_certificates(limits_reading=True) as (api, headers), audited(api):
         fields = {"owner": "alice", "status": 200}
-        api.world.audit.record_action(
-            action="certificate.renew", object="alice/test/one.example", actor="API key", **fields
+        plant_entry(
+            api.world.audit, action="certificate.renew", object="alice/test/one.example", actor="API key", **fields
         )
-        api.world.audit.record_action(action="certificate.renew", object="alice/web", actor="API key", **fields)
-        api.world.audit.record_action(
-            action="certificate.delete", object="alice/gone", actor="token t-alice-", **fields
-        )
+        plant_entry(api.world.audit, action="certificate.renew", object="alice/web", actor="API key", **fields)
+        plant_entry(api.world.audit, action="certificate.delete", object="alice/gone", actor="token t-alice-", **fields)
         found = await (await api.client.get("/api/v1/audit", headers=headers)).get_json()
         assert [entry["object"] for entry in found["entries"]] == ["alice/gone", *["alice/test/one.example"] * 2]
 

@@ -10,6 +10,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import open_api
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.web.browser import administrator, owner
 
 TOKEN_ID = "t-alice-update"
@@ -26,7 +27,7 @@ async def test_filters_match_what_the_columns_show() -> None:
     async with open_api() as api, audited(api):
         api.token(Scope.UPDATE, purpose="deploy job")
         for fields in ENTRIES:
-            api.world.audit.record_action(owner="alice", **fields)
+            plant_entry(api.world.audit, owner="alice", **fields)
         await api.settle()
         for actor, count in (
             ("BEN", 1),
@@ -69,7 +70,7 @@ async def test_history_page_and_export_follow_a_rename() -> None:
             ("certificate.request", "alice/new-2", ""),
             ("certificate.rename", "alice/new", "before alice/old"),
         ):
-            api.world.audit.record_action(action=action, object=key, detail=detail, status=200)
+            plant_entry(api.world.audit, action=action, object=key, detail=detail, status=200)
         admin = await administrator(api)
         assert len((await admin.get("audit?history=alice/new")).root.one("tbody").all("tr")) == 2
         *rows, _verification = csv.DictReader(io.StringIO((await admin.get("audit-csv?history=alice/new")).body))

@@ -15,6 +15,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
 from tests.unit.api.audit.helpers import actions, audited
 from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
@@ -223,8 +224,13 @@ async def test_entries_link_to_existing_certificates_and_offer_restore_by_scope(
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
         for name in ("a.example", "gone.example"):
-            api.services.audit.record_action(
-                action="certificate.delete", actor="API key", owner="alice", object=f"alice/test/{name}", status=204
+            plant_entry(
+                api.services.audit,
+                action="certificate.delete",
+                actor="API key",
+                owner="alice",
+                object=f"alice/test/{name}",
+                status=204,
             )
         for scopes, restore_links in (((Scope.READ,), []), ((Scope.READ, Scope.DELETE), ["Restore…"])):
             page = await (await owner(api, *scopes)).get("audit?action=certificate.delete")

@@ -24,6 +24,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.domain.discovery.samples import BEGIN, LEAF
+from tests.unit.services.audit.planting import plant_entry
 from tests.unit.services.discovery.reports import build_report
 from tests.unit.services.world import ALICE, MovableClock, certificate_params, with_limits
 from tests.unit.web.browser import Page, administrator, owner
@@ -128,7 +129,7 @@ async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> 
         with_limits(api.services.settings, "letsencrypt")
         browser = await administrator(api)
         for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
-            api.services.audit.record_action(action=action, actor=actor, object="alice/test/0.example", status=200)
+            plant_entry(api.services.audit, action=action, actor=actor, object="alice/test/0.example", status=200)
         report = await api.services.compliance.build_report()
         assert report.by_hand["Renewed a certificate"] == 1
         today, hundred, shorter = report.paces
