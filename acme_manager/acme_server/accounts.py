@@ -6,9 +6,9 @@ Accounts are persisted in storage, and copied to the shared map so that any node
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections import Counter
+from collections.abc import Callable, Sequence
+from collections.abc import Set as AbstractSet
 from datetime import datetime, timedelta
 from typing import Any, cast
 
@@ -28,7 +28,6 @@ from acme_manager.ports.acme_clients import AcmeAccountSummary
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import LazyCertificateIndex
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -233,33 +232,16 @@ class AcmeClientAccountStore:
         self._clock = deps.clock
         self._records = deps.collections.open(ACME_ACCOUNTS)
         self.pending = PendingAccounts(deps)
-        self._token_by_account: dict[str, str] = {}
-        # Each value maps account IDs to creation times.
-        self._accounts_by_token: defaultdict[str, dict[str, int]] = defaultdict(dict)
-        self._certificates_by_account = LazyCertificateIndex(
-            deps.state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
-        )
-
-    def subscribed(self) -> AbstractContextManager[None]:
-        """Keep the indexes of accounts and tokens up to date while the block runs."""
-        return self._records.table.replay_and_watch_changes(self._update_token_index)
+        self._references = deps.references
+        self._by_token = deps.references.follow(Relation.ACCOUNT_BOUND_TO_TOKEN)
 
     def _get_account(self, account_id: str) -> AcmeAccount | None:
         record = self._records.table.get(account_id)
         return record if isinstance(record, AcmeAccount) else None
 
-    def _update_token_index(self, account_id: str) -> None:
-        account = self._get_account(account_id)
-        previous_token_id = self._token_by_account.pop(account_id, None)
-        if previous_token_id is not None:
-            del self._accounts_by_token[previous_token_id][account_id]
-        if account is not None:
-            self._token_by_account[account_id] = account.token
-            self._accounts_by_token[account.token][account_id] = account.created_at
-
-    def get_accounts_of_token(self, token_id: str) -> Mapping[str, int]:
-        """Return the creation times of a token's accounts by account ID, in Unix milliseconds."""
-        return self._accounts_by_token.get(token_id, {})
+    def get_accounts_of_token(self, token_id: str) -> AbstractSet[str]:
+        """Return the IDs of a token's accounts. Don't keep the result across a checkpoint."""
+        return self._by_token.get_keys(token_id)
 
     def get_creation_time(self, account_id: str) -> int:
         """Return an account's `created_at`; 0 if the account is unknown."""
@@ -269,12 +251,10 @@ class AcmeClientAccountStore:
     def list_active_accounts(self, token_id: str) -> list[AcmeAccount]:
         """Return a token's accounts that are neither deactivated nor ended, the latest first."""
         accounts = filter(None, map(self._get_account, self.get_accounts_of_token(token_id)))
-        return sorted(filter(self._is_active, accounts), key=lambda account: -account.created_at)
+        return sorted(filter(self._is_active, accounts), key=lambda account: (-account.created_at, account.id))
 
-    async def summarize_accounts(self) -> list[AcmeAccountSummary]:
-        """Return all accounts in the shared map, with their certificates."""
-        index = self._certificates_by_account
-        await index.ensure_built()
+    async def summarize_accounts(self, account_ids: Sequence[str]) -> list[AcmeAccountSummary]:
+        """Return accounts from the shared map, with their certificates."""
         return [
             AcmeAccountSummary(
                 id=account.id,
@@ -283,11 +263,9 @@ class AcmeClientAccountStore:
                 origin=account.origin,
                 client=account.client,
                 is_active=self._is_active(account),
-                certificates=[certificate.key for certificate in index.find_prepared(account.id)],
+                certificates=await self._references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account.id),
             )
-            async for account in CooperativeIterator(
-                filter(None, map(self._get_account, tuple(self._records.table.keys())))
-            )
+            async for account in CooperativeIterator(filter(None, map(self._get_account, account_ids)))
         ]
 
     def _is_active(self, account: AcmeAccount) -> bool:
@@ -298,7 +276,8 @@ class AcmeClientAccountStore:
 
     def get_account_token_id(self, account_id: str) -> str:
         """Return the ID of an account's token, or an empty string if there is none."""
-        return self._token_by_account.get(account_id, "")
+        account = self._get_account(account_id)
+        return "" if account is None else account.token
 
     async def find_by_id(self, account_id: str, *, from_storage: bool = False) -> AcmeAccount | None:
         """Return the account with this ID, or None. Raises StorageUnavailable, StorageDenied.
@@ -340,18 +319,18 @@ class AcmeClientAccountStore:
 
     async def _evict_unused_account_if_full(self, token_id: str) -> None:
         """Delete a token's oldest unused account if there are too many: some clients register at each start."""
-        created_at_by_id = self.get_accounts_of_token(token_id)
-        if len(created_at_by_id) < _MAX_UNUSED_ACCOUNTS_PER_TOKEN:
+        account_ids = self.get_accounts_of_token(token_id)
+        if len(account_ids) < _MAX_UNUSED_ACCOUNTS_PER_TOKEN:
             return
         unused = [
             account_id
-            for account_id in tuple(created_at_by_id)
-            if not await self._certificates_by_account.get_all(account_id)
+            for account_id in sorted(account_ids)
+            if not await self._references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account_id)
         ]
         if len(unused) < _MAX_UNUSED_ACCOUNTS_PER_TOKEN:
             return
-        oldest_id = min(unused, key=created_at_by_id.__getitem__)
-        if created_at_by_id[oldest_id] > to_unix_milliseconds(self._clock.now() - _MIN_UNUSED_ACCOUNT_AGE):
+        oldest_id = min(unused, key=self.get_creation_time)
+        if self.get_creation_time(oldest_id) > to_unix_milliseconds(self._clock.now() - _MIN_UNUSED_ACCOUNT_AGE):
             message = f"{len(unused)} accounts without a certificate were registered with these EAB credentials today"
             raise RateLimited(
                 f"{message}: make your ACME clients keep their accounts between runs, or register with the EAB "

@@ -43,8 +43,8 @@ class AcmeClientRegistry(AcmeClientAdministration):
         self.ca_metadata = deps.collections.open(ACME_CA_METADATA)
 
     @override
-    async def list_accounts(self) -> Sequence[AcmeAccountSummary]:
-        return await self.accounts.summarize_accounts()
+    async def list_accounts(self, account_ids: Sequence[str]) -> Sequence[AcmeAccountSummary]:
+        return await self.accounts.summarize_accounts(account_ids)
 
     @override
     async def deactivate_account(self, account_id: str) -> None:

@@ -218,7 +218,7 @@ class AcmeServer:
     @contextmanager
     def subscribed(self) -> Iterator[None]:
         """Keep the accounts and orders up to date from the shared map while the block runs."""
-        with self.accounts.subscribed(), self.orders.subscribed():
+        with self.orders.subscribed():
             yield
 
     async def clean_up_expired_records(self) -> None:

@@ -25,8 +25,8 @@ class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):
 class AcmeClientQueries(Protocol):
     """Read-only queries about the accounts and orders of ACME clients."""
 
-    async def list_accounts(self) -> Sequence[AcmeAccountSummary]:
-        """Return all accounts that have or had a token."""
+    async def list_accounts(self, account_ids: Sequence[str]) -> Sequence[AcmeAccountSummary]:
+        """Return the accounts with these IDs that have or had a token."""
 
     def get_account_ids_for_token(self, token_id: str) -> Collection[str]:
         """Return the IDs of the accounts that are bound to a token. The accounts expire with the token."""

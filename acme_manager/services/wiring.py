@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.build import AgentPackageRepository
 from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.domain.access.token import Token
 from acme_manager.errors import Conflict, OutcomeUnknown, Unavailable
 from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries
 from acme_manager.ports.clock import Clock
@@ -50,6 +51,7 @@ from acme_manager.services.endpoints.wiring import EndpointServices, build_endpo
 from acme_manager.services.get_started import DismissedChecklistSteps
 from acme_manager.services.health.wiring import HealthServices, make_health_services
 from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.model import Impact, ImpactAction
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.impact.wiring import build_impact_analyzer
@@ -233,7 +235,11 @@ def make_services(
     limits = build_limit_services(deps, activity.progress)
     revocations = build_revocation_service(deps, activity.progress, certificate_audit)
     endpoints = EndpointRegistry(deps)
-    access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked, endpoints.count_by_agent)
+
+    async def analyze_revocations(tokens: Sequence[Token]) -> Sequence[Impact]:
+        return await impact.analyze_tokens(tokens, ImpactAction.REVOKE)  # `impact` needs the access services
+
+    access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked, analyze_revocations)
     version_checker = VersionChecker(
         deps=deps,
         revoked=revocations.versions.revoked,
@@ -260,7 +266,6 @@ def make_services(
         revocations=revocations,
         csrs=lifecycle.actions.manual_orders.csrs,
         audit=audit,
-        acme_clients=acme_clients,
     )
     side_effects = SideEffectFinder(
         deps=deps,

@@ -11,10 +11,12 @@ def _describe_use(token: JsonObject) -> str:
     hosts = ", ".join(token["hosts"])
     if token.get("endpoint_count"):  # earlier servers don't send the field
         return f"{hosts} (checking {format_count(token['endpoint_count'], 'endpoint')})"
-    if hosts or token["in_use"]:
-        return hosts or "yes"
+    if hosts:
+        return hosts
     if token.get("last_used_at"):
-        return f"last used {format_time(token['last_used_at'])}"
+        return f"{'yes, ' if token['in_use'] else ''}last used {format_time(token['last_used_at'])}"
+    if token["in_use"]:
+        return "yes"
     return "unknown" if token.get("usage_unknown") else "no"
 
 

@@ -21,6 +21,7 @@ from acme_manager.admin_cli.confirmation import (
     require_listed,
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
     Colored,
@@ -334,4 +335,7 @@ def _describe_lock_out(plan: JsonObject) -> str:
         f"Cancel the pending CSR of {key}. If a CA has received the CSR, cancel that order yourself"
         for key in plan.get("canceled_csrs", ())
     ]
+    impact = plan.get("impact")  # earlier servers don't send the field
+    if impact and (is_noteworthy(impact) or impact["usage_unknown"]):
+        lines += describe_impact(impact)
     return "\n".join(lines)

@@ -73,7 +73,7 @@ def offboard_user(session: Session, /, name: str, key_holder: bool, yes: bool, *
     ids_in_use = _list_ids_in_use(review)
     if not options["in_use"] and not ids_in_use <= set(options["hand_over"]):
         raise InvalidInput(
-            f"hosts or ACME clients still use credentials of {name}",
+            f"credentials of {name} are in use, or their usage is unknown",
             "Nothing was changed. Add '--in-use hand-over' to keep them all working, or '--in-use end' to end all that "
             "you don't name with --hand-over.",
         )
@@ -91,7 +91,7 @@ def offboard_user(session: Session, /, name: str, key_holder: bool, yes: bool, *
 
 
 def _list_ids_in_use(review: JsonObject) -> set[str]:
-    token_ids = {token["id"] for token in review["tokens"] if token["in_use"]}
+    token_ids = {token["id"] for token in review["tokens"] if token["in_use"] or token.get("usage_unknown")}
     return token_ids | {account["id"] for account in review["acme_accounts"] if account["certificates"]}
 
 

@@ -43,7 +43,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
 
     - `hosts`: the hosts that have reported with the token.
     - `endpoint_count`: the number of monitored endpoints that these hosts check.
-    - `in_use`: true if hosts or ACME clients depend on the token.
+    - `in_use`: true if hosts, ACME clients or API clients depend on the token, as in POST `/api/v1/impact`.
     - `last_used_at`: the last recorded request within 32 days, give or take a day.
     - `usage_unknown`: true if the token may have other users, because records of use are lost or unreadable.
     - `keeps_secret`: true if a hand-over keeps the secret, because the server has never shown it to the person.
@@ -128,7 +128,8 @@ class OffboardingParams:
     - `user`: the username of an SSO user.
     - `api_key`: instead of `user`, the name of an admin API key that you have removed from the configuration.
     - `hand_over`: the IDs of the tokens and ACME accounts that keep working, with you as their creator.
-    - `in_use`: `hand_over` or `end`, for the other credentials that are in use. By default, they cause status 409.
+    - `in_use`: `hand_over` or `end`, for the other credentials that are in use, or whose usage is unknown. By default,
+      they cause status 409.
     - `force`: offboard a person of whom the server has no record.
     """
 

@@ -40,6 +40,7 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.bulk_operations.preview import KeyReaderToken
+from acme_manager.services.impact.model import Impact
 
 routes = Blueprint("emergencies", __name__, url_prefix="/api/v1")
 
@@ -91,6 +92,7 @@ class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     `operations` are the IDs of the bulk operations that revoke the certificates. `not_revoked` has the keys of other
     valid certificates that the tokens have requested, and that no host reports. `canceled_csrs` has the keys of the
     imported certificates whose pending CSRs are canceled, because the host may have their private keys.
+    `impact` is the effect on other hosts, clients and endpoints; only a preview has this field.
     """
 
     tokens: list[LockedOutToken]
@@ -98,6 +100,7 @@ class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     operations: list[str]
     not_revoked: list[str]
     canceled_csrs: list[str]
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
 
 
 @routes.post("/certificate/replace-key")
@@ -175,7 +178,8 @@ async def lock_out_host() -> Response:
     plan = await current_services().host_access.plan_lock_out(params.owner, params.host)
     if params.preview:
         request.audit_action = None
-        return json_response(await _build_lock_out_response(plan, ()))
+        impact = await current_services().impact.analyze_lock_out(plan)
+        return json_response(msgspec.structs.replace(await _build_lock_out_response(plan, ()), impact=impact))
     if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
         raise Conflict(
             f"nothing was revoked: '{params.host}' shares its token with "

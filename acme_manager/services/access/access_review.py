@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
+from typing import Protocol
 
 import attrs
 from msgspec.structs import replace
@@ -13,26 +14,39 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.pattern_index import PatternIndex
-from acme_manager.domain.access.token import Scope, Token, has_token_expired
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.relations import Relation
 from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
 from acme_manager.services.access.access_history import AccessHistory, read_access_history
 from acme_manager.services.access.install_commands import InstallCommands, OpenInstallCommand
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
-AgentEndpointCounter = Callable[[], Awaitable[Mapping[tuple[str, str], int]]]  # by owner and host name
+
+class Usage(Protocol):
+    """The verdict of the impact analysis, which is a layer above this package."""
+
+    @property
+    def in_use(self) -> bool:
+        """Whether a dependent is known."""
+
+    @property
+    def usage_unknown(self) -> bool:
+        """Whether records of use are lost or unreadable."""
+
+
+RevocationAnalyzer = Callable[[Sequence[Token]], Awaitable[Sequence[Usage]]]
 
 
 @attrs.frozen(kw_only=True)
 class ReviewedToken:
-    """A token, and the hosts that have reported with it. `is_in_use` is True if hosts or ACME clients depend on it."""
+    """A token, and the hosts that have reported with it. Its usage is that of the impact of its revocation."""
 
     token: Token
     hosts: Sequence[str]
@@ -75,8 +89,8 @@ class ObtainedCredentials:
 
     @property
     def ids_in_use(self) -> list[str]:
-        """The IDs of the tokens and ACME accounts without which hosts would get no more certificates."""
-        token_ids = [reviewed.token.id for reviewed in self.tokens if reviewed.is_in_use]
+        """The IDs of the tokens and ACME accounts that are in use, or whose usage is unknown."""
+        token_ids = [reviewed.token.id for reviewed in self.tokens if reviewed.is_in_use or reviewed.is_usage_unknown]
         return [*token_ids, *(account.id for account in self.accounts if account.certificates)]
 
 
@@ -113,30 +127,25 @@ class AccessReviewer:
 
     deps: NodeDeps
     audit: AuditLog
-    reports: HostReportRegistry
     fetches: CertificateFetchLog
     acme_clients: AcmeClientQueries
     install_commands: InstallCommands
     unrevoked: UnrevokedCertificates
     csrs: PendingCsrStore
-    count_endpoints: AgentEndpointCounter
+    analyze_revocations: RevocationAnalyzer
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
         """Return a person's credentials. An account of unknown origin counts as that of its token's creator."""
-        all_tokens = self._list_tokens()
-        token_ids = {token.id async for token in CooperativeIterator(all_tokens) if person.has_obtained(token.origin)}
-        tokens = [
-            token
-            async for token in CooperativeIterator(all_tokens)
-            if token.id in token_ids or any(map(person.has_actor_name, token.provenance.enrolled_by))
-        ]
-
-        def is_obtained(account: AcmeAccountSummary) -> bool:
-            return person.has_obtained(account.origin) if account.origin else account.token_id in token_ids
-
+        actor_name = person.actor_name.casefold()
+        tokens = await self._find_tokens(Relation.TOKEN_OBTAINED_BY_USER, actor_name)
+        accounts = await self._find_accounts(Relation.ACCOUNT_OBTAINED_BY_USER, actor_name)
+        async for token in CooperativeIterator(tokens):
+            if person.has_obtained(token.origin):
+                bound = await self._find_accounts(Relation.ACCOUNT_BOUND_TO_TOKEN, token.id)
+                accounts += (account for account in bound if account.origin is None)
         commands = await self.install_commands.list_open_commands()
         return await self._collect_credentials(
-            tokens, is_obtained, [command for command in commands if person.has_obtained(command.origin)]
+            tokens, accounts, [command for command in commands if person.has_obtained(command.origin)]
         )
 
     async def review_person(self, person: Person) -> AccessReview:
@@ -155,7 +164,7 @@ class AccessReviewer:
         may_be_administrator = person.has_api_key or "" in history.login_owners
         unattributed = [
             token
-            async for token in CooperativeIterator(self._list_tokens())
+            async for token in self.deps.state.tokens.iter_records_cooperatively()
             if token.id not in token_ids
             and (
                 token.username.casefold() == person.name.casefold()
@@ -166,24 +175,28 @@ class AccessReviewer:
 
     async def review_token(self, token_id: str) -> AccessReview:
         """Review a token. Of a revoked token only the owner is known, so all of its keys count. Raises NotFound."""
-        tokens = [token for token in self._list_tokens() if token.id == token_id]
+        self.deps.state.require_loaded()
+        token = self.deps.state.tokens.get(token_id)
+        tokens = [token] if token else []
         history = await read_access_history(self.audit)
         if not tokens and token_id not in history.owner_by_token:
             raise NotFound(
                 "neither the server nor its audit log knows a token with this ID: check the ID, or review the team "
                 "that owned the token"
             )
-        credentials = await self._collect_credentials(tokens, lambda account: account.token_id == token_id)
+        credentials = await self._collect_credentials(
+            tokens, await self._find_accounts(Relation.ACCOUNT_BOUND_TO_TOKEN, token_id)
+        )
         return await self._build_review(credentials, history, {token_id}, ())
 
     async def review_team(self, owner: str) -> AccessReview:
         """Review an owner, whether or not its team still exists. Raises NotFound if nothing is left of the owner."""
-        tokens = [token for token in self._list_tokens() if token.username == owner]
+        tokens = await self._find_tokens(Relation.TOKEN_OF_TEAM, owner)
         history = await read_access_history(self.audit)
         commands = await self.install_commands.list_open_commands()
         credentials = await self._collect_credentials(
             tokens,
-            lambda account: account.owner == owner,
+            await self._find_accounts(Relation.ACCOUNT_OF_TEAM, owner),
             [command for command in commands if command.certificate.owner == owner],
         )
         everything = [CertificateAccessFilter(owner)]
@@ -193,9 +206,12 @@ class AccessReviewer:
             raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
         return review
 
-    def _list_tokens(self) -> list[Token]:
+    async def _find_tokens(self, relation: Relation, name: str) -> list[Token]:
         self.deps.state.require_loaded()
-        return self.deps.state.tokens.records()
+        return await self.deps.references.find_records(relation, name, self.deps.state.tokens)
+
+    async def _find_accounts(self, relation: Relation, name: str) -> list[AcmeAccountSummary]:
+        return list(await self.acme_clients.list_accounts(await self.deps.references.find_keys(relation, name)))
 
     def _has_unknown_origin(self, token: Token) -> bool:
         account_origins = self.acme_clients.get_active_account_origins(token.id).values()
@@ -203,35 +219,29 @@ class AccessReviewer:
 
     async def _collect_credentials(
         self,
-        tokens: Iterable[Token],
-        is_selected: Callable[[AcmeAccountSummary], bool],
+        tokens: Sequence[Token],
+        accounts: Sequence[AcmeAccountSummary],
         install_commands: Sequence[OpenInstallCommand] = (),
     ) -> ObtainedCredentials:
-        all_accounts = await self.acme_clients.list_accounts()
-        ids_with_clients = {account.token_id for account in all_accounts if account.is_active and account.certificates}
-        hosts_by_token = defaultdict[str, list[str]](list)
-        async for report in CooperativeIterator(tuple(self.reports.all_reports().values())):
-            for token_id in report.senders:
-                hosts_by_token[token_id].append(report.report.host)
-        now = self.deps.clock.now()
-        endpoint_counts = await self.count_endpoints()
+        references = self.deps.references
+        usages = await self.analyze_revocations(tokens)
         reviewed_tokens = []
-        async for token in CooperativeIterator(tokens):
-            hosts = sorted(hosts_by_token.get(token.id, ()))
-            has_users = bool(hosts or token.host) or token.id in ids_with_clients
-            has_gap = self.fetches.get_token_use_gap_end(token) is not None
-            lacks_evidence = has_gap or not self.reports.collection.is_complete
+        async for token, usage in CooperativeIterator(zip(tokens, usages, strict=True)):
+            host_keys = await references.find_keys(Relation.HOST_REPORTS_WITH_TOKEN, token.id)
+            endpoints = [
+                await references.find_keys(Relation.ENDPOINT_CHECKED_BY_HOST, key)
+                async for key in CooperativeIterator(host_keys)
+            ]
             reviewed_tokens.append(
                 ReviewedToken(
                     token=token,
-                    hosts=hosts,
-                    endpoint_count=sum(endpoint_counts.get((token.username, host), 0) for host in hosts),
-                    is_in_use=has_users and not has_token_expired(token, now),
+                    hosts=[key.partition("/")[2] for key in host_keys],
+                    endpoint_count=sum(map(len, endpoints)),
+                    is_in_use=usage.in_use,
                     last_used_at=self.fetches.last_token_use(token.id),
-                    is_usage_unknown=lacks_evidence and not has_token_expired(token, now),
+                    is_usage_unknown=usage.usage_unknown,
                 )
             )
-        accounts = list(filter(is_selected, all_accounts))
         return ObtainedCredentials(
             tokens=reviewed_tokens,
             accounts=[account for account in accounts if account.is_active],

@@ -8,8 +8,8 @@ import attrs
 
 from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.relations import Relation
 from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.access.enrollment import HostEnrollment
 from acme_manager.services.activity.host_report_record import HostReport
@@ -72,7 +72,6 @@ class HostAccessInspector:
     enrollment: HostEnrollment
     revocations: RevocationService
     audit: AuditLog
-    acme_clients: AcmeClientQueries
     csrs: PendingCsrStore
 
     def list_tokens_of_host(self, report: HostReport) -> list[Token]:
@@ -125,7 +124,7 @@ class HostAccessInspector:
         certificates = [
             HostCertificate(
                 certificate=certificate,
-                shared_with=self._list_other_hosts_with_certificate(certificate, report),
+                shared_with=await self._list_other_hosts_with_certificate(certificate, report),
                 is_deleted=self.deps.state.certificates.get(certificate.key) is None,
             )
             for certificate in found
@@ -166,9 +165,9 @@ class HostAccessInspector:
         history = await read_access_history(self.audit)
         token_ids = {used.token.id for used in plan.tokens}
         keys = history.list_requested_by_tokens(token_ids)
-        for account in await self.acme_clients.list_accounts():
-            if account.token_id in token_ids:
-                keys.update(account.certificates)
+        for token_id in token_ids:
+            for account_id in await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token_id):
+                keys.update(await self.deps.references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account_id))
         keys -= {used.certificate.key for used in plan.certificates}
         found = await map_concurrently(
             self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
@@ -176,12 +175,9 @@ class HostAccessInspector:
         return [
             certificate
             for certificate in found
-            if certificate is not None and not self._list_other_hosts_with_certificate(certificate, plan.report)
+            if certificate is not None and not await self._list_other_hosts_with_certificate(certificate, plan.report)
         ]
 
-    def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
-        return [
-            other.report.host
-            for other, _ in self.reports.hosts_with_certificate(certificate.id)
-            if other.key != report.key
-        ]
+    async def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
+        host_keys = await self.deps.references.find_keys(Relation.HOST_HAS_CERTIFICATE, certificate.key)
+        return [key.partition("/")[2] for key in host_keys if key != report.key]

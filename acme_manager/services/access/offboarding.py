@@ -213,7 +213,7 @@ class Offboarding:
         undecided_ids = [credential_id for credential_id in credentials.ids_in_use if credential_id not in kept_ids]
         if undecided_ids and request.in_use is InUseDecision.REFUSE:
             raise Conflict(
-                "nothing was changed, because hosts or ACME clients still use these credentials: "
+                "nothing was changed, because these credentials are in use, or their usage is unknown: "
                 f"{format_truncated_name_list(undecided_ids)}. Decide whether to hand them over or to end them "
                 "(in the API, with 'in_use' or 'hand_over')"
             )

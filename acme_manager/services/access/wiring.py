@@ -9,7 +9,7 @@ import attrs
 from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration
-from acme_manager.services.access.access_review import AccessReviewer, AgentEndpointCounter
+from acme_manager.services.access.access_review import AccessReviewer, RevocationAnalyzer
 from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
@@ -64,7 +64,7 @@ def build_access_services(
     activity: ActivityServices,
     acme_clients: AcmeClientAdministration,
     unrevoked: UnrevokedCertificates,
-    count_endpoints: AgentEndpointCounter,
+    analyze_revocations: RevocationAnalyzer,
 ) -> AccessServices:
     """Build the access services and register their background tasks."""
     context = deps.context
@@ -103,12 +103,11 @@ def build_access_services(
     reviewer = AccessReviewer(
         deps=deps,
         audit=audit,
-        reports=activity.reports,
         acme_clients=acme_clients,
         install_commands=install_commands,
         unrevoked=unrevoked,
         fetches=activity.fetches,
-        count_endpoints=count_endpoints,
+        analyze_revocations=analyze_revocations,
         csrs=csrs,
     )
     return AccessServices(

@@ -261,11 +261,11 @@ class HostReportRegistry:
 
     def count_hosts_using_token(self, token_id: str) -> int:
         """Return how many hosts have reported with a token."""
-        return self._by_sender.count(token_id)
+        return len(self._by_sender.get_keys(token_id))
 
     def list_reports_sent_with_token(self, token_id: str) -> list[HostReport]:
         """Return the reports of the hosts that have reported with a token, sorted by key."""
-        return list(filter(None, map(self._reports.get, self._by_sender.list_keys(token_id))))
+        return list(filter(None, map(self._reports.get, sorted(self._by_sender.get_keys(token_id)))))
 
     def count_outdated_hosts(self, certificate: Certificate) -> HostDeploymentCounts | None:
         """Return how many of a certificate's hosts are not up to date, or None if no host reports it."""

@@ -41,6 +41,7 @@ from acme_manager.domain.limits.ca_rate_limits import (
 )
 from acme_manager.domain.orders.caa import CaaCheckResult
 from acme_manager.domain.orders.http_challenge import describe_challenge
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.domain.versions.model import FlawKind
@@ -249,7 +250,9 @@ class BulkOperationPreviewer:
                 dependents += await self.impact.list_version_dependents(certificate, serials.__contains__, action)
             else:
                 dependents += await self.impact.list_dependents(certificate, action)
-        return self.impact.summarize("operation", operation.kind, dependents)
+        current_keys = [key async for key in CooperativeIterator(keys) if key not in keys_of_earlier_versions]
+        records = await self.impact.list_affected_records(ObjectKind.CERTIFICATE, current_keys, action)
+        return self.impact.summarize("operation", operation.kind, dependents, records=records)
 
     async def _find_issuers_without_ari(self, operation: BulkOperation) -> tuple[Sequence[str], int]:
         """Return the issuers that don't announce upcoming revocations, and the number of issuers that were checked."""

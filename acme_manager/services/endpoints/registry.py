@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
@@ -129,10 +129,9 @@ class EndpointRegistry:
         """Return the number of an owner's endpoints."""
         return self.endpoints.page_of_owner(owner, slice(0))[1]
 
-    async def count_by_agent(self) -> Mapping[tuple[str, str], int]:
-        """Return the number of endpoints that each agent checks, by owner and host name."""
-        endpoints = self.endpoints.iter_records_cooperatively()
-        return Counter([(endpoint.owner, endpoint.agent) async for endpoint in endpoints if endpoint.agent])
+    def get_last_status(self, key: str) -> EndpointStatus | None:
+        """Return the result of an endpoint's last check. Its health may be old."""
+        return self._statuses.get(key.rpartition("/")[2])
 
     def iter_all_statuses(self) -> Iterator[EndpointStatus]:
         """Yield the statuses of all owners, in no particular order. The caller may wait between items."""

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from datetime import datetime
 
 import attrs
 from msgspec.structs import asdict, replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.times import format_utc_time, from_unix_milliseconds
+from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import FlawKind, Verdict
-from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.activity.host_reports import HostReportRegistry
-from acme_manager.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
+from acme_manager.services.impact.effects import EFFECTS, Notice, get_outages
+from acme_manager.services.impact.holders import Holder, HolderFinder
 from acme_manager.services.impact.model import (
+    AffectedRecords,
     Dependent,
     DependentKind,
     Impact,
@@ -32,29 +34,10 @@ from acme_manager.services.impact.model import (
     build_missing_impact,
 )
 from acme_manager.services.impact.side_effects import SideEffectFinder
+from acme_manager.services.impact.token_users import TokenUserFinder
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
-
-_REORDER_EFFECTS = {
-    DependentKind.HOST: "The agent will request a new certificate while its token is valid.",
-    DependentKind.ACME_CLIENT: "The client orders a new certificate at its next renewal.",
-}
-_DELETION_EFFECTS = {
-    DependentKind.HOST: "The agent keeps the installed files, and requests no new certificate.",
-    DependentKind.API_CLIENT: "Downloads fail, and the downloaded certificate is not renewed.",
-    DependentKind.ENDPOINT: "The served certificate expires, unless another certificate is deployed to the endpoint.",
-}
-_NEW_KEY_ORDER_EFFECT = "The agent will request a new certificate, with a new key, while its token is valid."
-_REVOCATION_EFFECT = "It keeps the revoked certificate, which peers refuse if they check revocation."
-_ENDPOINT_REVOCATION_EFFECT = "The endpoint serves the revoked certificate until a new certificate is deployed there."
-_REPLACEMENT_EFFECT = "The agent installs the new certificate."
-_RETIREMENT_EFFECT = "Hosts refuse its certificate once they have removed the root."
-_LOST_ACCESS_EFFECTS = {
-    DependentKind.HOST: "The host gets no renewed certificate until it has a valid token.",
-    DependentKind.ACME_CLIENT: "The client can't renew until it registers again.",
-    DependentKind.API_CLIENT: "Its requests fail until it has a valid token.",
-}
 
 VersionFilter = Callable[[str], bool]  # selects versions of a certificate by their serial numbers
 
@@ -65,9 +48,8 @@ class ImpactAnalyzer:
 
     deps: NodeDeps
     holders: HolderFinder
-    reports: HostReportRegistry
+    token_users: TokenUserFinder
     fetches: CertificateFetchLog
-    acme_clients: AcmeClientQueries
     side_effects: SideEffectFinder
     version_checker: VersionChecker
 
@@ -90,8 +72,12 @@ class ImpactAnalyzer:
         for certificate, warnings in zip(certificates, warning_lists, strict=True):
             if action is ImpactAction.REPLACE:
                 warnings.extend(await self.side_effects.describe_key_replacement([certificate]))
-            impact = self.summarize("certificate", certificate.key, await self.list_dependents(certificate, action))
-            impacts.append(replace(impact, serial=certificate.serial, warnings=warnings))
+            dependents = await self.list_dependents(certificate, action)
+            records = await self.list_affected_records(
+                ObjectKind.CERTIFICATE, [certificate.key], action, has_names=access.covers(OwnerData(certificate.owner))
+            )
+            impact = self.summarize("certificate", certificate.key, dependents, records=records)
+            impacts.append(replace(impact, serial=certificate.serial, warnings=[*warnings, *impact.warnings]))
         return impacts
 
     async def analyze_revocation_after_deletion(self, certificate_id: CertificateId) -> Impact:
@@ -128,20 +114,62 @@ class ImpactAnalyzer:
             if holder.requested_name in names or not is_name_covered(all_names, holder.requested_name)
         ]
 
+    async def list_affected_records(
+        self,
+        kind: ObjectKind,
+        names: Sequence[str],
+        action: ImpactAction,
+        *,
+        deleted_keys: Collection[str] = (),
+        has_names: bool = True,
+    ) -> list[AffectedRecords]:
+        """Return the notices about an action on objects, once the certificates with `deleted_keys` are gone.
+
+        Without `has_names`, the records are only counted, because the caller may not see all of them.
+        """
+        references = self.deps.references
+        affected = []
+        for relation, by_action in EFFECTS[kind].items():
+            notice = by_action[action]
+            if not isinstance(notice, Notice):
+                continue
+            keys: list[str] = []
+            async for name in CooperativeIterator(names):
+                keys += await references.find_keys(relation, name)
+            if deleted_keys and relation in CERTIFICATE_REFERENCES:
+                keys = [key for key in keys if key not in deleted_keys]
+            if keys:
+                labels = (references.get_label(relation, key) for key in keys)
+                listing = format_truncated_name_list(labels, len(keys)) if has_names else f"{len(keys)} in total"
+                affected.append(
+                    AffectedRecords(f"{notice.text.format(name=names[0])} {listing}.", notice.counts_as_use)
+                )
+        return affected
+
     def summarize(
-        self, kind: str, object_id: str, dependents: Iterable[Dependent], *, tokens: Sequence[str] = ()
+        self,
+        kind: str,
+        object_id: str,
+        dependents: Iterable[Dependent],
+        *,
+        tokens: Sequence[str] = (),
+        records: Sequence[AffectedRecords] = (),
     ) -> Impact:
-        """Return the impact on these dependents."""
+        """Return the impact on these dependents and records."""
         missing_evidence = self._describe_missing_evidence(kind, object_id, tokens)
+        now = self.deps.clock.now()
         return build_impact(
-            kind, object_id, dependents, self.deps.clock.now(), tokens=tokens, missing_evidence=missing_evidence
+            kind, object_id, dependents, now, tokens=tokens, records=records, missing_evidence=missing_evidence
         )
 
     def _describe_missing_evidence(self, kind: str, object_id: str, token_ids: Sequence[str]) -> str:
-        if not self.reports.collection.is_complete:
-            return "some host reports could not be read from storage"
-        if not self.holders.endpoints.is_complete:
-            return "some monitored endpoints could not be read from storage"
+        token = self.deps.state.tokens.get(object_id) if kind == "token" else None
+        if token is not None and has_token_expired(token, self.deps.clock.now()):
+            return ""
+        target_kind = ObjectKind.TOKEN if token_ids or kind == "token" else ObjectKind.CERTIFICATE
+        incomplete = self.deps.references.list_incomplete_sources(EFFECTS[target_kind])
+        if incomplete:
+            return f"some records could not be read from storage ({', '.join(incomplete)})"
         gap_end = self._find_gap_end(kind, object_id, token_ids)
         return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
 
@@ -154,24 +182,33 @@ class ImpactAnalyzer:
             return next(filter(None, ends), None)
         return self.fetches.get_download_gap_end(state.certificates.get(object_id) if kind == "certificate" else None)
 
-    async def list_dependents(self, certificate: Certificate, action: ImpactAction) -> list[Dependent]:
-        """Return the hosts and clients that an action on a certificate affects."""
+    async def list_dependents(
+        self, certificate: Certificate, action: ImpactAction, revoked_token_ids: AbstractSet[str] = frozenset()
+    ) -> list[Dependent]:
+        """Return the hosts and clients that an action affects. Hosts that also lose a token can't recover."""
         if action is ImpactAction.REVOKE_EARLIER:
             current_serial = normalize_serial(certificate.serial)
             return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
         now = self.deps.clock.now()
-        holders = CooperativeIterator(await self.list_holders(certificate))
-        return [_predict_effect(holder, action, now) async for holder in holders]
+        dependents = []
+        for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items():
+            async for holder in CooperativeIterator(await self.holders.list_holders(certificate, relation, now)):
+                gets_new_version = (
+                    holder.installs_new_versions if action is ImpactAction.REPLACE else holder.orders_again
+                )
+                can_recover = gets_new_version and revoked_token_ids.isdisjoint(holder.token_ids)
+                dependents.append(holder.predict(outage, now, can_recover=can_recover))
+        return dependents
 
     async def list_version_dependents(
         self, certificate: Certificate, is_affected: VersionFilter, action: ImpactAction
     ) -> list[Dependent]:
         """Return the holders of unexpired versions that become invalid, through a revocation or a retired root."""
         now = self.deps.clock.now()
-        effect = _RETIREMENT_EFFECT if action is ImpactAction.RETIRE else _REVOCATION_EFFECT
         return [
-            holder.to_dependent(effect, now)
-            for holder in await self.list_holders(certificate)
+            holder.predict(outage, now)
+            for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items()
+            for holder in await self.holders.list_holders(certificate, relation, now)
             if any(
                 is_affected(serial) and (expiry is None or expiry > now) for serial, expiry in holder.versions.items()
             )
@@ -183,133 +220,63 @@ class ImpactAnalyzer:
 
     async def list_holders(self, certificate: Certificate) -> list[Holder]:
         """Return the hosts and clients that have any version of a certificate."""
-        holders = self.holders.iter_holders(certificate, self.deps.clock.now())
-        return [holder async for holder in CooperativeIterator(holders)]
+        now = self.deps.clock.now()
+        return [
+            holder
+            for relation in get_outages(ObjectKind.CERTIFICATE, ImpactAction.REVOKE)
+            for holder in await self.holders.list_holders(certificate, relation, now)
+        ]
 
     async def analyze_tokens(self, tokens: Sequence[Token], action: ImpactAction) -> list[Impact]:
         """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive."""
-        dependents = await self._list_token_dependents(tokens, action)
-        return [self._combine("token", token.id, [token], dependents) async for token in CooperativeIterator(tokens)]
+        return [
+            await self.analyze_loss_of_tokens("token", token.id, [token], action)
+            async for token in CooperativeIterator(tokens)
+        ]
 
     async def analyze_team_deletions(self, owners: Sequence[str]) -> list[Impact]:
         """Return the impact of deleting each team together with its tokens."""
-        tokens_by_owner: dict[str, list[Token]] = {owner: [] for owner in owners}
-        async for token in self.deps.state.tokens.iter_records_cooperatively():
-            if token.username in tokens_by_owner:
-                tokens_by_owner[token.username].append(token)
-        all_tokens = [token for tokens in tokens_by_owner.values() for token in tokens]
-        dependents = await self._list_token_dependents(all_tokens, ImpactAction.REVOKE)
-        return [self._combine("team", owner, tokens_by_owner[owner], dependents) for owner in owners]
+        impacts = []
+        async for owner in CooperativeIterator(owners):
+            tokens = await self.deps.references.find_records(Relation.TOKEN_OF_TEAM, owner, self.deps.state.tokens)
+            records = await self.list_affected_records(ObjectKind.TEAM, [owner], ImpactAction.DELETE)
+            impacts.append(await self.analyze_loss_of_tokens("team", owner, tokens, records=records))
+        return impacts
 
-    async def analyze_revocation_of_tokens(self, kind: str, object_id: str, tokens: Sequence[Token]) -> Impact:
-        """Return the combined impact of revoking the tokens of one object, such as a host."""
-        return self._combine(kind, object_id, tokens, await self._list_token_dependents(tokens, ImpactAction.REVOKE))
-
-    def _combine(
-        self, kind: str, object_id: str, tokens: Sequence[Token], dependents_by_token: Mapping[str, list[Dependent]]
-    ) -> Impact:
-        dependents = {dependent for token in tokens for dependent in dependents_by_token[token.id]}
+    async def analyze_lock_out(self, plan: LockOutPlan) -> Impact:
+        """Return the impact of a lock-out on everything other than the host."""
+        tokens = [used.token for used in plan.tokens]
         token_ids = sorted(token.id for token in tokens)
-        return self.summarize(kind, object_id, dependents, tokens=token_ids)
+        dependents = await self.token_users.list_dependents(tokens, ImpactAction.REVOKE)
+        async for used in CooperativeIterator(plan.certificates):
+            action = ImpactAction.REPLACE if used.needs_key_replacement else ImpactAction.REVOKE
+            dependents += await self.list_dependents(used.certificate, action, set(token_ids))
+        host = plan.report.report.host
+        others = [
+            dependent for dependent in dependents if (dependent.kind, dependent.name) != (DependentKind.HOST, host)
+        ]
+        deleted_keys = [used.certificate.key for used in plan.certificates if not used.needs_key_replacement]
+        records = await self.list_affected_records(ObjectKind.CERTIFICATE, deleted_keys, ImpactAction.REVOKE)
+        records += await self.list_affected_records(ObjectKind.TOKEN, token_ids, ImpactAction.REVOKE)
+        records += await self.list_affected_records(ObjectKind.HOST, [plan.report.key], ImpactAction.REVOKE)
+        return self.summarize("host", host, others, tokens=token_ids, records=records)
 
-    async def _list_token_dependents(
-        self, tokens: Sequence[Token], action: ImpactAction
-    ) -> Mapping[str, list[Dependent]]:
-        """Return the dependents by token ID, with one pass over hosts and certificates. Expired tokens have none."""
-        now = self.deps.clock.now()
-        valid_tokens = {
-            token.id: token async for token in CooperativeIterator(tokens) if not has_token_expired(token, now)
-        }
-        dependents = defaultdict[str, list[Dependent]](list)
-        endpoint_counts = await self.holders.endpoints.count_by_agent() if valid_tokens else {}
-        async for host in CooperativeIterator(list(self.reports.all_reports().values())):
-            for token_id in valid_tokens.keys() & host.senders:
-                if valid_tokens[token_id].username == host.owner:
-                    endpoint_count = endpoint_counts.get((host.owner, host.report.host), 0)
-                    dependents[token_id].append(self._predict_loss_of_token(host, endpoint_count, now))
-        async for token_id, dependent in self._iter_acme_dependents(valid_tokens, now):
-            if action is not ImpactAction.REPLACE:
-                dependents[token_id].append(dependent)
-        async for token in CooperativeIterator(valid_tokens.values()):
-            last_use = self.fetches.last_token_use(token.id)
-            has_acme_accounts = bool(self.acme_clients.get_account_ids_for_token(token.id))
-            if last_use is not None and not dependents[token.id] and not has_acme_accounts:
-                dependents[token.id].append(_build_api_client_dependent(token, last_use, now))
-        return dependents
-
-    def _predict_loss_of_token(self, host: HostReport, endpoint_count: int, now: datetime) -> Dependent:
-        """Return a host with the certificate that expires first on the host."""
-        effect = _LOST_ACCESS_EFFECTS[DependentKind.HOST]
-        if endpoint_count:
-            effect += f" The host stops checking its monitored endpoints ({endpoint_count})."
-        holders = []
-        for installed in host.report.certificates:
-            certificate = self.deps.state.certificates.get(installed.build_certificate_key(host.owner))
-            if certificate is not None:
-                holders.append(self.holders.build_host_holder(host, installed, certificate, now))
-        if holders:
-            first_to_fail = min(holders, key=lambda holder: holder.get_earliest_expiry(now))
-            other_keys = [holder.certificate.key for holder in holders if holder is not first_to_fail]
-            if other_keys:
-                effect += f" It also has {format_truncated_name_list(other_keys)}."
-            return first_to_fail.to_dependent(effect, first_to_fail.get_earliest_expiry(now))
-        return Dependent(
-            kind=DependentKind.HOST,
-            owner=host.owner,
-            name=host.report.host,
-            last_seen=from_unix_milliseconds(host.at),
-            effect=effect,
-            outage_at=None,
-        )
-
-    async def _iter_acme_dependents(
-        self, token_ids: Collection[str], now: datetime
-    ) -> AsyncIterator[tuple[str, Dependent]]:
-        """Yield each ACME client that is bound to one of the tokens, once for each of its certificates."""
-        token_id_by_account = {
-            account: token_id
-            for token_id in token_ids
-            for account in self.acme_clients.get_account_ids_for_token(token_id)
-        }
-        if not token_id_by_account:
-            return
-        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
-            if certificate.acme_account in token_id_by_account:
-                holder = build_acme_client_holder(certificate, now)
-                dependent = holder.to_dependent(
-                    _LOST_ACCESS_EFFECTS[DependentKind.ACME_CLIENT], holder.get_earliest_expiry(now)
-                )
-                yield token_id_by_account[certificate.acme_account], dependent
+    async def analyze_loss_of_tokens(
+        self,
+        kind: str,
+        object_id: str,
+        tokens: Sequence[Token],
+        action: ImpactAction = ImpactAction.REVOKE,
+        records: Sequence[AffectedRecords] = (),
+    ) -> Impact:
+        """Return the combined impact of an action on the tokens of one object, such as a host."""
+        token_ids = sorted(token.id for token in tokens)
+        dependents = await self.token_users.list_dependents(tokens, action)
+        token_records = await self.list_affected_records(ObjectKind.TOKEN, token_ids, action)
+        return self.summarize(kind, object_id, dependents, tokens=token_ids, records=[*records, *token_records])
 
 
 def describe_flaws(verdict: Verdict) -> list[str]:
     """Return the warnings of an impact. Its dependents have the lost names."""
     reasons = verdict.list_reasons(set(FlawKind) - {FlawKind.NAME_IN_USE})
     return [f"{reason[:1].upper()}{reason[1:]}." for reason in reasons]
-
-
-def _predict_effect(holder: Holder, action: ImpactAction, now: datetime) -> Dependent:
-    """Return what deleting, revoking or replacing a certificate does to one of its holders."""
-    if action is ImpactAction.DELETE:
-        if holder.orders_again:
-            return holder.to_dependent(_REORDER_EFFECTS[holder.kind], None)
-        return holder.to_dependent(_DELETION_EFFECTS[holder.kind], holder.get_earliest_expiry(now))
-    if holder.kind is DependentKind.ENDPOINT:
-        return holder.to_dependent(_ENDPOINT_REVOCATION_EFFECT, now)
-    agent_orders_again = holder.kind is DependentKind.HOST and holder.orders_again
-    if action is ImpactAction.REVOKE and agent_orders_again:
-        return holder.to_dependent(_NEW_KEY_ORDER_EFFECT, None)
-    if action is ImpactAction.REPLACE and holder.installs_new_versions:
-        return holder.to_dependent(_REPLACEMENT_EFFECT, None)
-    return holder.to_dependent(_REVOCATION_EFFECT, now)
-
-
-def _build_api_client_dependent(token: Token, last_use: datetime, now: datetime) -> Dependent:
-    return Dependent(
-        kind=DependentKind.API_CLIENT,
-        owner=token.username,
-        name=f"{token.token_name or token.purpose or token.id}, last used on {last_use:%Y-%m-%d}",
-        last_seen=last_use,
-        effect=_LOST_ACCESS_EFFECTS[DependentKind.API_CLIENT],
-        outage_at=now,
-    )

@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.services.access.host_access import HostAccessInspector
@@ -22,7 +23,11 @@ from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
 from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER, HostReport
 from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.impact.effects import Outage
 from acme_manager.services.impact.model import Dependent, DependentKind
+from acme_manager.services.state.references import ReferenceIndex
+from acme_manager.services.state.tables import ObservableTable
+from acme_manager.util.concurrency import CooperativeIterator
 
 UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know
 
@@ -30,15 +35,11 @@ UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the ser
 class MonitoredEndpoints(Protocol):
     """What the impact analysis needs to know about monitored endpoints."""
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether all stored endpoints and their results could be read."""
-
     def list_statuses_of_certificate(self, certificate_key: str) -> Iterable[EndpointStatus]:
         """Return the endpoints that serve a managed certificate, or should serve it."""
 
-    async def count_by_agent(self) -> Mapping[tuple[str, str], int]:
-        """Return the number of endpoints that each agent checks, by owner and host name."""
+    def get_last_status(self, key: str) -> EndpointStatus | None:
+        """Return the result of an endpoint's last check."""
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +67,12 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
         """Return when the first of its versions expires. An unknown expiry can be at any time, so it counts as now."""
         return max(now, min(expiry or now for expiry in self.versions.values()))
 
+    def predict(self, outage: Outage, now: datetime, *, can_recover: bool = False) -> Dependent:
+        """Return the holder with an outage, or with its recovery from that outage."""
+        if outage.recovery and can_recover:
+            return self.to_dependent(outage.recovery, None)
+        return self.to_dependent(outage.text, now if outage.is_immediate else self.get_earliest_expiry(now))
+
     def to_dependent(self, effect: str, outage_at: datetime | None) -> Dependent:
         """Return the holder with what an action does to the holder."""
         return Dependent(
@@ -82,50 +89,77 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HolderFinder:
-    """Finds the holders of certificates in host reports, orders of ACME clients, downloads and endpoint checks."""
+    """Reads from the records that refer to a certificate which versions their hosts, clients and endpoints have."""
 
+    references: ReferenceIndex
     reports: HostReportRegistry
     fetches: CertificateFetchLog
     host_access: HostAccessInspector
     authorization: CertificateAuthorizer
     endpoints: MonitoredEndpoints
 
-    def iter_holders(self, certificate: Certificate, now: datetime) -> Iterator[Holder]:
-        """Yield all holders. Offline hosts count, because their services keep running."""
-        yield from self.iter_clients_and_hosts(certificate, self.reports.hosts_with_certificate(certificate.id), now)
-        yield from self._iter_endpoints(certificate)
+    async def list_holders(self, certificate: Certificate, relation: Relation, now: datetime) -> list[Holder]:
+        """Return the holders with a relation to a certificate. Offline hosts count: their services keep running."""
+        holders: list[Holder] = []
+        async for key in CooperativeIterator(await self.references.find_keys(relation, certificate.key)):
+            holders += self._iter_holders_in_record(certificate, relation, key, now)
+        return holders
 
-    def _iter_endpoints(self, certificate: Certificate) -> Iterator[Holder]:
-        """Yield the monitored endpoints that have served a version of the certificate at their last check."""
-        for status in self.endpoints.list_statuses_of_certificate(certificate.key):
-            versions = {
-                normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
-                for served in status.state.certificates
-                if served.managed == certificate.key
-            }
-            if versions:
-                yield Holder(
-                    kind=DependentKind.ENDPOINT,
-                    name=status.endpoint.title,
-                    certificate=certificate,
-                    last_seen=datetime.fromtimestamp(status.state.checked_at, UTC),
-                    versions=versions,
-                    requested_name=status.endpoint.requested_name,
-                )
-
-    def iter_clients_and_hosts(
-        self, certificate: Certificate, hosts: Iterable[tuple[HostReport, InstalledCertificate]], now: datetime
+    def _iter_holders_in_record(
+        self, certificate: Certificate, relation: Relation, key: str, now: datetime
     ) -> Iterator[Holder]:
-        """Yield the given hosts as holders, and the ACME and API clients that have the certificate."""
-        reporting_tokens = set[str]()
-        for host, installed in hosts:
-            reporting_tokens.update(f"token {token_id}" for token_id in host.senders)
-            yield self.build_host_holder(host, installed, certificate, now)
-        if certificate.acme_account:
+        if relation is Relation.HOST_HAS_CERTIFICATE:
+            deployment = self.reports.get_deployment(key, certificate.key)
+            if deployment is not None:
+                yield self.build_host_holder(*deployment, certificate, now)
+        elif relation is Relation.ACME_CLIENT_HAS_CERTIFICATE:
             yield build_acme_client_holder(certificate, now)
+        elif relation is Relation.API_CLIENT_HAS_CERTIFICATE:
+            yield from self.iter_api_clients(certificate)
+        elif relation is Relation.ENDPOINT_SERVES_CERTIFICATE:
+            yield from self._iter_endpoint(certificate, key)
+        else:
+            raise ValueError(f"{relation} has an outage, but no holders")
+
+    def _iter_endpoint(self, certificate: Certificate, key: str) -> Iterator[Holder]:
+        status = self.endpoints.get_last_status(key)
+        if status is None:
+            return
+        versions = {
+            normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
+            for served in status.state.certificates
+            if served.managed == certificate.key
+        }
+        if versions:
+            yield Holder(
+                kind=DependentKind.ENDPOINT,
+                name=status.endpoint.title,
+                certificate=certificate,
+                last_seen=datetime.fromtimestamp(status.state.checked_at, UTC),
+                versions=versions,
+                requested_name=status.endpoint.requested_name,
+            )
+
+    def iter_api_clients(self, certificate: Certificate) -> Iterator[Holder]:
+        """Yield the callers that have downloaded a certificate, other than its agents and ACME clients."""
+        hosts = self.reports.all_reports()
+        host_keys = self.reports.host_keys_with_certificate(certificate.key)
         for fetch in self.fetches.latest_fetches(certificate.id):
-            if fetch.by not in reporting_tokens and not fetch.by.startswith("ACME account"):
+            token_id = fetch.by.removeprefix("token ")
+            is_agent = any(token_id in hosts[key].senders for key in host_keys)
+            if not is_agent and not fetch.by.startswith("ACME account"):
                 yield _build_api_client_holder(fetch, certificate)
+
+    def list_holdings_of_host(
+        self, host: HostReport, certificates: ObservableTable[Certificate], now: datetime
+    ) -> list[Holder]:
+        """Return a host as the holder of each managed certificate in its report."""
+        holders = []
+        for installed in host.report.certificates:
+            certificate = certificates.get(installed.build_certificate_key(host.owner))
+            if certificate is not None:
+                holders.append(self.build_host_holder(host, installed, certificate, now))
+        return holders
 
     def build_host_holder(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate, now: datetime

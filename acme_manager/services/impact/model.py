@@ -78,7 +78,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     - `hosts`: the names of the hosts among the listed dependents.
     - `tokens`: the IDs of the tokens that stop working.
     - `outage_at`: the earliest outage; null if every dependent recovers automatically.
-    - `warnings`: sentences about a pinned key that is replaced, and about other certificates that are affected.
+    - `warnings`: sentences about a pinned key that is replaced, and about other records that are affected.
     """
 
     kind: str
@@ -96,6 +96,14 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     warnings: Sequence[str] = ()
 
 
+class AffectedRecords(msgspec.Struct, frozen=True):
+    """A sentence about records that an action affects, and whether these records mean that the object is in use."""
+
+    sentence: str
+    counts_as_use: bool
+    is_summary: bool = False  # the sentence belongs in the summary, and is not a warning
+
+
 def build_missing_impact(kind: str, object_id: str) -> Impact:
     """Return the impact of an action on an object that the server does not have."""
     return Impact(kind=kind, id=object_id, exists=False, in_use=False, summary=f"The server has no such {kind}.")
@@ -108,25 +116,33 @@ def build_impact(
     now: datetime,
     *,
     tokens: Sequence[str] = (),
+    records: Sequence[AffectedRecords] = (),
     missing_evidence: str = "",
 ) -> Impact:
-    """Return the impact on these dependents. `missing_evidence` is a clause that says why there may be others."""
+    """Return the impact on these dependents and records. Only this function decides whether an object is in use.
+
+    `missing_evidence` is a clause that says why there may be other dependents.
+    """
     by_urgency = sorted(
         dependents, key=lambda dependent: (dependent.outage_at is None, dependent.outage_at or now, dependent.label)
     )
     listed = by_urgency[:MAX_LISTED_DEPENDENTS]
     outage_at = by_urgency[0].outage_at if by_urgency else None
+    sentences = [affected.sentence for affected in records if affected.is_summary]
+    if by_urgency or not sentences:
+        sentences.insert(0, _summarize(by_urgency, outage_at, now, missing_evidence))
     return Impact(
         kind=kind,
         id=object_id,
-        in_use=bool(by_urgency),
+        in_use=bool(by_urgency) or any(affected.counts_as_use for affected in records),
         usage_unknown=bool(missing_evidence),
-        summary=_summarize(by_urgency, outage_at, now, missing_evidence),
+        summary=" ".join(sentences),
         dependents=listed,
         dependent_count=len(by_urgency),
         hosts=list(dict.fromkeys(dependent.name for dependent in listed if dependent.kind is DependentKind.HOST)),
         tokens=tokens,
         outage_at=outage_at,
+        warnings=[affected.sentence for affected in records if not affected.is_summary],
     )
 
 

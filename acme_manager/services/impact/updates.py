@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -21,7 +20,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.services.impact.analysis import ImpactAnalyzer, describe_flaws
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
-from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
+from acme_manager.services.impact.model import DependentKind, Impact, ImpactAction
 from acme_manager.util.concurrency import CooperativeIterator
 
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
@@ -124,22 +123,12 @@ async def analyze_new_rights(
 ) -> Impact:
     """Return the impact of giving a token these rights, on the holders that get certificates with that token."""
     narrowed = _apply_rights(token, scope, domains, issuers)
-    accounts = analyzer.acme_clients.get_account_ids_for_token(token.id)
     now = analyzer.deps.clock.now()
-    dependents: list[Dependent] = []
-    hosts_by_certificate = defaultdict(list)
-    async for host in CooperativeIterator(analyzer.reports.list_reports_sent_with_token(token.id)):
-        for installed in host.report.certificates:
-            hosts_by_certificate[installed.build_certificate_key(host.owner)].append((host, installed))
-    access_index = analyzer.deps.state.access_index
-    await access_index.prepare_lookup(token.read_access)
-    async for certificate in CooperativeIterator(access_index.find_accessible(token.read_access)):
-        holders = analyzer.holders.iter_clients_and_hosts(certificate, hosts_by_certificate[certificate.key], now)
-        async for holder in CooperativeIterator(holders):
-            is_acme_client = holder.kind is DependentKind.ACME_CLIENT
-            uses_token = certificate.acme_account in accounts if is_acme_client else token.id in holder.token_ids
-            if uses_token and _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed):
-                dependents.append(holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now)))
+    dependents = [
+        holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now))
+        async for holder in CooperativeIterator(await analyzer.token_users.list_holders(token))
+        if _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed)
+    ]
     return analyzer.summarize("token", token.id, dependents)
 
 

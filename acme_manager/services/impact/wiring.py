@@ -10,6 +10,7 @@ from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import HolderFinder
 from acme_manager.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.services.impact.side_effects import SideEffectFinder
+from acme_manager.services.impact.token_users import TokenUserFinder
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -25,18 +26,19 @@ def build_impact_analyzer(
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
-    return ImpactAnalyzer(
-        deps=deps,
-        holders=HolderFinder(
-            reports=activity.reports,
-            fetches=activity.fetches,
-            host_access=host_access,
-            authorization=authorization,
-            endpoints=version_checker.endpoints,
-        ),
+    holders = HolderFinder(
+        references=deps.references,
         reports=activity.reports,
         fetches=activity.fetches,
-        acme_clients=acme_clients,
+        host_access=host_access,
+        authorization=authorization,
+        endpoints=version_checker.endpoints,
+    )
+    return ImpactAnalyzer(
+        deps=deps,
+        holders=holders,
+        token_users=TokenUserFinder(deps=deps, holders=holders, acme_clients=acme_clients),
+        fetches=activity.fetches,
         side_effects=side_effects,
         version_checker=version_checker,
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
@@ -16,12 +16,15 @@ from acme_manager.config.model import Config, DnsCredentials, IssuerConfig
 from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.versions.model import TRUST_FLAWS
 from acme_manager.errors import Unavailable
 from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.effects import BLOCKING_SETTINGS
 from acme_manager.services.impact.losses import CertificateLoss
-from acme_manager.services.impact.model import Dependent, Impact, build_missing_impact
+from acme_manager.services.impact.model import AffectedRecords, Dependent, Impact, ImpactAction, build_missing_impact
 from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.issuers.renewal_risks import RenewalComparison, RenewalRisk
@@ -57,7 +60,7 @@ def list_credentials_references(config: Config, name: str) -> list[str]:
 
 def describe_references(name: str, references: Sequence[str]) -> str:
     """Return why an entry that other settings name can't be deleted."""
-    return f"'{name}' can't be deleted until you change {format_truncated_name_list(references)}"
+    return f"{BLOCKING_SETTINGS.text.format(name=name)} {format_truncated_name_list(references)}"
 
 
 class DnsCredentialsImpact(NamedTuple):
@@ -82,17 +85,11 @@ class SettingsImpactAnalyzer:
             return build_missing_impact("issuer", name)
         remaining = {other: issuer for other, issuer in settings.issuers.items() if other != name}
         risks = await self._find_risks(attrs.evolve(settings.config, issuers=remaining), deleted_keys, issuer=name)
-        ordered = await self._find_certificates(  # the client's directory URL may have the name
-            lambda certificate: bool(certificate.acme_account) and certificate.issuer == name, deleted_keys
+        records = await self._impact.list_affected_records(
+            ObjectKind.ISSUER, [name], ImpactAction.DELETE, deleted_keys=deleted_keys
         )
-        signed = await self._find_certificates(lambda certificate: certificate.actual_issuer == name, deleted_keys)
-        references = list_issuer_references(settings.config, name)
-        impact = await self._build_impact("issuer", name, risks, "renewed with", references)
+        impact = await self._build_impact("issuer", name, risks, "renewed with", records)
         warnings = [*impact.warnings, *await self._describe_earlier_versions(name)]
-        if ordered:
-            warnings.append(f"ACME clients order under this issuer's name, even after a move: {_format_keys(ordered)}.")
-        if signed:
-            warnings.append(f"These certificates can't be revoked without the issuer: {_format_keys(signed)}.")
         if self._deps.issuers.is_private_ca(name):
             warnings.append("Hosts can no longer download roots and CRLs from this issuer. The CA's keys are kept.")
         if name == settings.chosen_default_issuer:
@@ -103,7 +100,7 @@ class SettingsImpactAnalyzer:
             and name == settings.default_issuer_for(None)
         ):
             warnings.append("This is the ACME server's default issuer. The first issuer, if any, becomes the default.")
-        return replace(impact, in_use=impact.in_use or bool(signed or ordered), warnings=warnings)
+        return replace(impact, warnings=warnings)
 
     async def analyze_issuer_update(
         self, updated: IssuerConfig, planned_credentials: Collection[DnsCredentials] = ()
@@ -122,9 +119,7 @@ class SettingsImpactAnalyzer:
         impact = await self._build_impact("issuer", updated.name, risks, "affected by the change of")
         if identify_ca(updated) == identify_ca(config.issuers[updated.name]):
             return impact
-        renewed = await self._find_certificates(
-            lambda certificate: self._deps.state.get_renewal_issuer(certificate) == updated.name
-        )
+        renewed = await self._list_renewed_by(updated.name)
         affected = await self._impact.version_checker.preview_renewals(renewed, updated, TRUST_FLAWS)
         if not affected:
             return impact
@@ -145,8 +140,8 @@ class SettingsImpactAnalyzer:
         deleted = {name, *deleted_credentials}
         remaining = {other: entry for other, entry in config.dns_credentials.items() if other not in deleted}
         risks = await self._find_risks(attrs.evolve(config, dns_credentials=remaining), deleted_keys)
-        references = list_credentials_references(config, name)
-        result = await self._build_credentials_impact(name, risks, "renewed with", references)
+        records = await self._impact.list_affected_records(ObjectKind.DNS_CREDENTIALS, [name], ImpactAction.DELETE)
+        result = await self._build_credentials_impact(name, risks, "renewed with", records)
         summary = f"{result.impact.summary} A deletion cancels running orders that use the credentials."
         return DnsCredentialsImpact(replace(result.impact, summary=summary), result.losses)
 
@@ -200,10 +195,10 @@ class SettingsImpactAnalyzer:
             after=monitor.build_rule(changed),
         )
         risks = []
-        async for certificate in state.certificates.iter_records_cooperatively():
-            renewal_issuer = state.get_renewal_issuer(certificate)
-            if certificate.key not in deleted_keys and issuer in {"", renewal_issuer}:
-                risk = await comparison.find_risk(certificate, renewal_issuer)
+        certificates = await self._list_renewed_by(issuer) if issuer else state.certificates.records()
+        async for certificate in CooperativeIterator(certificates):
+            if certificate.key not in deleted_keys:
+                risk = await comparison.find_risk(certificate, state.get_renewal_issuer(certificate))
                 if risk is not None:
                     risks.append(risk)
         return risks
@@ -211,9 +206,11 @@ class SettingsImpactAnalyzer:
     async def _describe_earlier_versions(self, issuer: str) -> list[str]:
         """Return warnings about an issuer's valid versions of certificates that now have another issuer."""
         versions = self._impact.side_effects.versions
-        candidates = await self._find_certificates(
-            lambda certificate: bool(certificate.others) and certificate.actual_issuer != issuer
-        )
+        candidates = [  # only storage has the issuers of earlier versions
+            certificate
+            async for certificate in self._deps.state.certificates.iter_records_cooperatively()
+            if certificate.others and certificate.actual_issuer != issuer
+        ]
         candidates.sort(key=lambda certificate: certificate.issuer != issuer)  # moved certificates first
         affected = []
 
@@ -234,19 +231,24 @@ class SettingsImpactAnalyzer:
             )
         return warnings
 
-    async def _find_certificates(
-        self, matches: Callable[[Certificate], bool], deleted_keys: Collection[str] = ()
-    ) -> list[Certificate]:
-        self._deps.state.require_loaded()
-        certificates = self._deps.state.certificates.iter_records_cooperatively()
+    async def _list_renewed_by(self, issuer: str) -> list[Certificate]:
+        state = self._deps.state
+        state.require_loaded()
+        references = self._deps.references
+        if await references.find_keys(Relation.OPERATION_MOVES_TO_ISSUER, issuer):  # a move can select any certificate
+            candidates = state.certificates.records()
+        else:
+            candidates = await references.find_records(
+                Relation.CERTIFICATE_RENEWED_BY_ISSUER, issuer, state.certificates
+            )
         return [
             certificate
-            async for certificate in certificates
-            if certificate.key not in deleted_keys and matches(certificate)
+            async for certificate in CooperativeIterator(candidates)
+            if state.get_renewal_issuer(certificate) == issuer
         ]
 
     async def _build_credentials_impact(
-        self, name: str, all_risks: Sequence[RenewalRisk], relation: str, references: Sequence[str] = ()
+        self, name: str, all_risks: Sequence[RenewalRisk], relation: str, records: Sequence[AffectedRecords] = ()
     ) -> DnsCredentialsImpact:
         risks = [risk async for risk in CooperativeIterator(all_risks) if name in risk.lost_names]
         now = self._deps.clock.now()
@@ -256,11 +258,11 @@ class SettingsImpactAnalyzer:
             )
             async for risk in CooperativeIterator(sorted(risks, key=attrgetter("is_certain")))
         }
-        impact = await self._build_impact("DNS credentials", name, risks, relation, references)
+        impact = await self._build_impact("DNS credentials", name, risks, relation, records)
         return DnsCredentialsImpact(impact, losses)
 
     async def _build_impact(
-        self, kind: str, name: str, risks: Sequence[RenewalRisk], relation: str, references: Sequence[str] = ()
+        self, kind: str, name: str, risks: Sequence[RenewalRisk], relation: str, records: Sequence[AffectedRecords] = ()
     ) -> Impact:
         now = self._deps.clock.now()
         dependents: list[Dependent] = []
@@ -270,20 +272,14 @@ class SettingsImpactAnalyzer:
             certificates_by_effect.setdefault(effect, []).append(risk.certificate)
             holders = await self._impact.list_holders(risk.certificate)
             dependents += (holder.to_dependent(effect, holder.get_earliest_expiry(now)) for holder in holders)
-        impact = self._impact.summarize(kind, name, dependents)
         summary = "No renewal is affected."
         if risks:
             keys = _format_keys([risk.certificate for risk in risks])
             summary = f"Certificates that are {relation} '{name}': {keys}."
-        warnings = [f"{describe_references(name, references)}."] if references else []
+        affected = [AffectedRecords(summary, counts_as_use=bool(risks), is_summary=True), *records]
         for effect, certificates in islice(certificates_by_effect.items(), _MAX_LISTED_REASONS):
-            warnings.append(f"{_format_keys(certificates)}: {effect}")
-        return replace(
-            impact,
-            in_use=bool(risks or references),
-            summary=f"{impact.summary} {summary}" if dependents else summary,
-            warnings=warnings,
-        )
+            affected.append(AffectedRecords(f"{_format_keys(certificates)}: {effect}", counts_as_use=True))
+        return self._impact.summarize(kind, name, dependents, records=affected)
 
 
 def _format_keys(certificates: Sequence[Certificate]) -> str:

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from acme_manager.domain.relations import Relation
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
-from acme_manager.services.issuer_settings.change_impact import SettingsImpactAnalyzer
+from acme_manager.services.issuer_settings.change_impact import (
+    SettingsImpactAnalyzer,
+    list_credentials_references,
+    list_issuer_references,
+)
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
@@ -28,9 +33,16 @@ def build_issuer_settings_service(
     tasks.on_every_node.add_periodic_worker(
         _REFRESH_INTERVAL_SECONDS, "stored issuers", store.refresh, store.refresh_requested
     )
-    dns_status = DnsStatusRecords(deps.collections, deps.ring, deps.context.settings, deps.clock)
+    settings = deps.context.settings
+    deps.references.add_lookup(
+        Relation.SETTING_NAMES_ISSUER, lambda name: list_issuer_references(settings.config, name)
+    )
+    deps.references.add_lookup(
+        Relation.SETTING_NAMES_DNS_CREDENTIALS, lambda name: list_credentials_references(settings.config, name)
+    )
+    dns_status = DnsStatusRecords(deps.collections, deps.ring, settings, deps.clock)
     return IssuerSettingsService(
-        settings=deps.context.settings,
+        settings=settings,
         store=store,
         validator=IssuerSettingsValidator(deps, store),
         losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),

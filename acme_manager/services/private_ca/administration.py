@@ -10,7 +10,6 @@ from functools import partial
 import attrs
 import msgspec
 from cryptography import x509
-from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
@@ -28,7 +27,14 @@ from acme_manager.services.audit.context import store_audit_intent
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.impact.analysis import ImpactAnalyzer
-from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction, build_missing_impact
+from acme_manager.services.impact.model import (
+    AffectedRecords,
+    Dependent,
+    DependentKind,
+    Impact,
+    ImpactAction,
+    build_missing_impact,
+)
 from acme_manager.services.private_ca.builtin_ca import (
     BuiltinCaMaintainer,
     add_builtin_root,
@@ -442,12 +448,11 @@ class PrivateCaService:
         if root is None:
             return build_missing_impact("root", fingerprint)
         current, dependents = await self._find_root_usage(ca, published, root)
-        impact = self._impact.summarize("root", root.fingerprint, dependents)
-        if not current:
-            return impact
         keys = format_truncated_name_list(certificate.key for certificate in current)
-        summary = f"Current certificates chain to this root: {keys}."
-        return replace(impact, in_use=True, summary=f"{impact.summary} {summary}" if impact.in_use else summary)
+        chained = AffectedRecords(
+            f"Current certificates chain to this root: {keys}.", counts_as_use=True, is_summary=True
+        )
+        return self._impact.summarize("root", root.fingerprint, dependents, records=[chained] if current else [])
 
     async def analyze_revocations(self, issuer: str, serial_texts: Sequence[str]) -> list[Impact]:
         """Return the impact of revoking each serial number. Works on every node. Also raises InvalidRequest."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, KeysView, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Any, Generic, TypeVar
 
 import attrs
@@ -39,13 +40,9 @@ class RelationIndex(Generic[T]):
         """A view of all names to which a record refers."""
         return self._keys_by_name.keys()
 
-    def count(self, name: str) -> int:
-        """Return the number of records that refer to a name."""
-        return len(self._keys_by_name.get(name, ()))
-
-    def list_keys(self, name: str) -> list[str]:
-        """Return the sorted keys of the records that refer to a name."""
-        return sorted(self._keys_by_name.get(name, ()))
+    def get_keys(self, name: str) -> AbstractSet[str]:
+        """Return the keys of the records that refer to a name. Don't keep the result across a checkpoint."""
+        return self._keys_by_name.get(name, frozenset())
 
     @property
     def is_built(self) -> bool:
@@ -105,7 +102,7 @@ class ReferenceIndex:
         if not index.is_built:
             async for _ in CooperativeIterator(index.build_stepwise()):
                 pass
-        return index.list_keys(name)
+        return sorted(index.get_keys(name))
 
     async def find_records(self, relation: Relation, name: str, table: ObservableTable[T]) -> list[T]:
         """Return the records of `table` under the keys that `find_keys` returns."""

@@ -86,6 +86,7 @@ async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseExcepti
         viewer,
         plan=plan,
         plan_digest=_hash_lock_out_plan(plan),
+        impact=await current_services().impact.analyze_lock_out(plan),
         not_revoked=await current_services().host_access.list_other_requested_certificates(plan),
         form=form,
         failure=error,

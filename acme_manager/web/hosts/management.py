@@ -215,7 +215,7 @@ async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException
         host=host or tokens[0].host,
         owner=tokens[0].username,
         token_id=token_id,
-        impact=await current_services().impact.analyze_revocation_of_tokens("host", host, tokens),
+        impact=await current_services().impact.analyze_loss_of_tokens("host", host, tokens),
         machines=[EnrolledMachine(token) for token in tokens],
         failure=error,
     )

@@ -66,9 +66,9 @@ async def test_usage_is_unknown_until_lost_uses_no_longer_count(loss):
         )
         assert ["unknown" in alert.detail for _, alert in alerts] == ([True] if loss else [])
         reviewer = world.services.access.offboarding.reviewer
-        credentials = await reviewer._collect_credentials(world.state.tokens.records(), bool)
+        credentials = await reviewer._collect_credentials(world.state.tokens.records(), ())
         assert {token.is_usage_unknown for token in credentials.tokens} == {bool(loss)}
-        assert not credentials.ids_in_use
+        assert bool(credentials.ids_in_use) == bool(loss)
         clock.at += timedelta(days=32)
         assert not (await preview(world)).usage_unknown
 
