@@ -11,6 +11,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.actions.access.inheritance import describe_issuer_inheritance
 from acme_manager.actions.issuers import IssuerHealthResponse
 from acme_manager.config.model import ACME, DnsCredentials, IssuerConfig
 from acme_manager.config.stored_issuer import IssuerParams, IssuerUpdateParams, apply_issuer_update, build_issuer_config
@@ -36,7 +37,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `default`: true if new requests without an issuer use this issuer.
     - `secrets_set`: the names of the secret fields that have a value.
     - `health`: the leader's latest health check; null before the first check.
-    - `warning`: only in the response to a change, a risk that no test can detect.
+    - `warning`: a risk of a change that no test can detect, or the grants that the issuer has not inherited.
     - `impact`: only in the response to a change that puts renewals at risk.
     """
 
@@ -143,12 +144,14 @@ async def save_issuer_with_audit(
     warnings: list[str] = []
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
     with suppress(InvalidRequest, Conflict, StillStarting):  # saving validates again, and needs no certificates
-        analysis = await analyze_issuer_settings(name, validate_issuer(name, params))
+        validated = validate_issuer(name, params)
+        analysis = await analyze_issuer_settings(name, validated)
         if analysis.in_use or analysis.warnings:
             impact = analysis
             warnings += analysis.warnings
         takeovers = await current_services().issuer_settings.change_impact.describe_takeovers([name])
         warnings += takeovers.values()
+        warnings += await list_inheritance_warnings(name, validated)
     if await _replaces_hmac_of_registered_account(name, params):
         warnings.append(_UNTESTED_HMAC_WARNING)
     previous, issuer = await current_services().issuer_settings.save_issuer(name, params)
@@ -160,6 +163,29 @@ async def save_issuer_with_audit(
             await current_services().issuer_settings.restore_issuer(name, issuer, previous)
             raise SettingsTestFailed(result.error)
     return replace(get_issuer_settings(name), warning=" ".join(warnings), impact=impact), previous is None
+
+
+async def list_inheritance_warnings(name: str, validated: IssuerParams) -> list[str]:
+    """Return a warning if saving creates or restricts an issuer that lacks the grants of an earlier issuer."""
+    current = current_services().settings.issuers.get(name)
+    if current is not None and (current.restricted or not validated.restricted):
+        return []
+    inheritance = await describe_issuer_inheritance(build_issuer_config(name, validated))
+    advice = f"To inherit the grants, open the issuer's page, or run 'acme-manager issuer inherit {name}'."
+    return [f"{inheritance} {advice}"] if inheritance else []
+
+
+async def get_issuer_settings_with_inheritance(name: str) -> IssuerSettingsResponse:
+    """Return the settings of an issuer, with a warning about grants that it has not inherited. Raises NotFound."""
+    return replace(get_issuer_settings(name), warning=await describe_issuer_inheritance(_find_issuer(name)))
+
+
+async def inherit_issuer_grants_with_audit(name: str) -> None:
+    """Give an issuer the grants for earlier issuers with its name. Raises NotFound."""
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
+    _find_issuer(name)
+    current_request().set_audit_detail("inherits from earlier issuers with this name")
+    await current_services().access.identities.inherit(ObjectKind.ISSUER, name)
 
 
 async def _replaces_hmac_of_registered_account(name: str, params: IssuerParams) -> bool:

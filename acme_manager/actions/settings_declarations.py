@@ -10,7 +10,12 @@ from collections.abc import Collection, Mapping, Sequence
 import attrs
 
 from acme_manager.actions.dns_credentials import list_dns_credentials, validate_dns_credentials
-from acme_manager.actions.issuer_settings import analyze_issuer_settings, list_issuer_settings, validate_issuer
+from acme_manager.actions.issuer_settings import (
+    analyze_issuer_settings,
+    list_inheritance_warnings,
+    list_issuer_settings,
+    validate_issuer,
+)
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.config.model import VAULT_PKI, DnsCredentials
 from acme_manager.config.stored_dns_credentials import (
@@ -98,6 +103,7 @@ async def check_issuer_declarations(
             result.warnings.extend(impact.warnings)
             if declared.name in takeovers:
                 result.warnings.append(takeovers[declared.name])
+            result.warnings.extend(await list_inheritance_warnings(declared.name, normalized))
             if declared.default:
                 current_services().issuer_settings.validator.require_default_issuer_support()
         if declared.default and declared.name != first_default:

@@ -157,6 +157,7 @@ async def silence_alert_with_audit(
         created_at=now,
         expires_at=now + parse_silence_duration(params.duration),
         levels={subject.digest: subject.level for subject in subjects},
+        refs=services.silencer.store.resolve_refs(subjects),
     )
     await services.access.tokens.reject_credentials_in_fields({"reason": (silence.reason,)})
     request.set_audit_subject(Ref(kind=ObjectKind.SILENCE, name=silence.id))

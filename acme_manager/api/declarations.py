@@ -9,6 +9,10 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.inheritance import (
+    describe_team_inheritance,
+    reject_unconfirmed_inheritance,
+)
 from acme_manager.actions.access.teams import API_FIELD_NAMES
 from acme_manager.actions.settings_declarations import (
     DnsCredentialsDeclaration,
@@ -16,7 +20,7 @@ from acme_manager.actions.settings_declarations import (
     check_dns_credentials_declarations,
     check_issuer_declarations,
 )
-from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.team import Team, TeamSettings
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.endpoints.endpoint import EndpointParams
@@ -54,7 +58,9 @@ class TeamDeclaration:
 
     def to_team(self) -> Team:
         """Return the settings as a team."""
-        return Team(**{field: getattr(self, API_FIELD_NAMES.get(field, field)) for field in attrs.fields_dict(Team)})
+        return Team(
+            **{field: getattr(self, API_FIELD_NAMES.get(field, field)) for field in attrs.fields_dict(TeamSettings)}
+        )
 
 
 @attrs.frozen(kw_only=True)
@@ -166,6 +172,8 @@ async def check_declarations() -> Response:
     issuers = await check_issuer_declarations(params.issuers, params.dns_credentials)
     checker.expect_settings(issuers, credentials)
     teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
+    for team, result in zip(params.teams, teams, strict=True):
+        await _check_team_inheritance(team, result)
     tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])
     certificates = await checker.check_certificates(
         (declared.owner, declared, declared.moved_from) for declared in params.certificates
@@ -184,6 +192,14 @@ async def check_declarations() -> Response:
             endpoints=await _check_secrets_and_build_results(params.endpoints, endpoints, {"username": "owner"}),
         )
     )
+
+
+async def _check_team_inheritance(declared: TeamDeclaration, result: DeclarationResult) -> None:
+    inheritance = await describe_team_inheritance(declared.owner)
+    if inheritance:
+        with result.collect_errors():
+            reject_unconfirmed_inheritance(declared.owner, declared.to_team(), inheritance)
+            result.warnings.append(inheritance)
 
 
 def _authenticate_caller() -> Token | None:

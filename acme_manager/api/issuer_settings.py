@@ -68,7 +68,7 @@ async def list_issuer_settings() -> Response:
 @describe_admin_route({200: IssuerSettingsResponse}, problems=(401, 404, 503))
 async def get_issuer(name: str) -> Response:
     """Show the settings of an issuer."""
-    return json_response(issuer_settings.get_issuer_settings(name))
+    return json_response(await issuer_settings.get_issuer_settings_with_inheritance(name))
 
 
 @routes.put("/issuers/<name>")
@@ -123,6 +123,18 @@ async def set_default_issuer(name: str) -> Response:
 async def unset_default_issuer(name: str) -> Response:
     """Stop using an issuer as the default. If another issuer is the default, nothing changes."""
     await issuer_settings.set_default_issuer_with_audit(name, is_default=False)
+    return Response(b"", 204)
+
+
+@routes.post("/issuers/<name>/inherit")
+@runs_on_leader("issuer.change")
+@describe_admin_route({204: Nothing}, problems=(401, 404, 503), preview="GET /api/v1/issuers/{name}")
+async def inherit_issuer_grants(name: str) -> Response:
+    """Inherit the grants for earlier issuers with the same name.
+
+    Tokens, teams, approvals and silences for these issuers then apply to this issuer, which may be in `config.yml`.
+    """
+    await issuer_settings.inherit_issuer_grants_with_audit(name)
     return Response(b"", 204)
 
 

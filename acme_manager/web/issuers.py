@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.inheritance import describe_issuer_inheritance
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.issuers import IssuerResponse, build_issuer_responses, make_issuer_filter
 from acme_manager.actions.limits import build_rate_limit_usage_response, search_rate_limit_windows
@@ -89,7 +90,12 @@ async def show_issuer_page() -> Response:
     viewer = await get_current_viewer()
     issuer = await get_issuer_details(viewer, parse_query(IssuerPageQuery).name)
     return await render_page_or_json(
-        "issuers/detail.html", viewer, issuer.record, issuer=issuer, limit_labels=CA_RATE_LIMIT_LABELS
+        "issuers/detail.html",
+        viewer,
+        issuer.record,
+        issuer=issuer,
+        inheritance=await describe_issuer_inheritance(issuer.config) if viewer.admin else "",
+        limit_labels=CA_RATE_LIMIT_LABELS,
     )
 
 

@@ -6,13 +6,15 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any
 
-import attrs
-import msgspec
-
+from acme_manager.actions.access.inheritance import (
+    describe_team_inheritance,
+    reject_unconfirmed_inheritance,
+)
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.errors import Conflict
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 
 API_FIELD_NAMES: Mapping[str, str] = {
@@ -23,19 +25,27 @@ API_FIELD_NAMES: Mapping[str, str] = {
 }
 
 
-async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> None:
+async def change_team_with_audit(owner: str, update: Callable[[Team], Team], *, inherit: bool = False) -> None:
     """Create or change a team, and describe the change in the audit log. Raises the team service's errors."""
     request = current_request()
     request.set_audit_subject(Ref(kind=ObjectKind.TEAM, name=owner))
+    teams = current_services().access.teams
+    was_deleted = teams.is_deleted(owner)
+    inheritance = "" if inherit else await describe_team_inheritance(owner)
 
     def audited_update(current: Team) -> Team:
-        before = _get_team_audit_fields(current) if owner in current_services().access.teams.list_teams() else None
+        before = _get_team_audit_fields(current) if owner in teams.list_teams() else None
+        if teams.is_deleted(owner) and not was_deleted:
+            raise Conflict(f"the team '{owner}' has just been deleted: to create a new team, repeat the request")
         team = update(current)
+        reject_unconfirmed_inheritance(owner, team, inheritance)
         changes = describe_field_changes(before, _get_team_audit_fields(team)) or "nothing"
+        if inherit:
+            changes += "; inherits from deleted teams with this name"
         request.set_audit_detail(describe_save(changes, is_new=before is None))
         return team
 
-    await current_services().access.teams.update_team(owner, audited_update)
+    await teams.update_team(owner, audited_update, inherit=inherit)
 
 
 async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
@@ -65,7 +75,7 @@ async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
 
 def build_team_response(owner: str, team: Team) -> dict[str, Any]:
     """Return a team in the form of `TeamResponse`."""
-    settings = msgspec.to_builtins(team)
+    settings = team.settings
     return {
         "owner": owner,
         **settings,
@@ -77,6 +87,6 @@ def build_team_response(owner: str, team: Team) -> dict[str, Any]:
 
 def _get_team_audit_fields(team: Team) -> Mapping[str, Any]:
     fields = {}
-    for field, value in attrs.asdict(team).items():
+    for field, value in team.settings.items():
         fields[API_FIELD_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
     return fields

@@ -1,4 +1,4 @@
-"""`acme-manager issuer create`, `update`, `set-default`, `test` and `delete`."""
+"""`acme-manager issuer create`, `update`, `set-default`, `inherit`, `test` and `delete`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,13 @@ from acme_manager.admin_cli.commands.stored_settings import (
     no_test_option,
     print_test_result,
 )
-from acme_manager.admin_cli.confirmation import confirm_update, confirmation_options, describe_changes, request_impacts
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirm_update,
+    confirmation_options,
+    describe_changes,
+    request_impacts,
+)
 from acme_manager.admin_cli.declarative.model import ISSUER
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import read_pem_blocks
@@ -155,6 +161,19 @@ def set_default_issuer(session: Session, name: str, unset: bool) -> None:
     session.print_result({"name": name, "default": not unset}, f"'{name}' is {state} the default issuer.")
 
 
+@command("inherit", examples="acme-manager issuer inherit private-client")
+@_issuer_argument
+@confirmation_options
+@click.pass_obj
+def inherit_grants(session: Session, name: str, yes: bool) -> None:
+    """Give an issuer the grants and approvals of earlier issuers with the same name."""
+    client = session.admin_client
+    grants = client.get(build_path("issuers", name)).get("warning") or "There are no such grants."
+    confirm_action(session, f"Give '{name}' the grants of earlier issuers with this name", yes=yes, objects=[grants])
+    client.post(build_path("issuers", name, "inherit"))
+    session.print_result({"name": name, "inherits": True}, f"'{name}' has inherited the grants.")
+
+
 @command("test", examples="acme-manager issuer test letsencrypt")
 @_issuer_argument
 @click.pass_obj
@@ -173,4 +192,4 @@ def delete_issuer(session: Session, name: str, force: bool, yes: bool) -> None:
     _ISSUERS.delete(session, name, force=force, yes=yes)
 
 
-COMMANDS = (create_issuer, update_issuer, set_default_issuer, check_issuer, delete_issuer)
+COMMANDS = (create_issuer, update_issuer, set_default_issuer, inherit_grants, check_issuer, delete_issuer)

@@ -120,8 +120,13 @@ def _print_team(team: JsonObject) -> None:
 )
 @_team_argument
 @_setting_options
+@click.option(
+    "--inherit",
+    is_flag=True,
+    help="Inherit the certificates, keys, tokens, approval decisions and history of a deleted team with this name.",
+)
 @click.pass_obj
-def create_team(session: Session, /, name: str, **settings: Any) -> None:
+def create_team(session: Session, /, name: str, inherit: bool, **settings: Any) -> None:
     """Create a team. A limit that you omit does not apply."""
     client = session.admin_client
     path = build_path("team", name)
@@ -129,7 +134,7 @@ def create_team(session: Session, /, name: str, **settings: Any) -> None:
         raise CliError(
             f"the team '{name}' already exists", f"To change it, run: {format_command('team', 'update', name)}"
         )
-    client.put(path, omit_unset(settings))
+    client.request("PUT", path, query={"inherit": True} if inherit else None, body=omit_unset(settings))
     session.print_result(client.get(path), f"Created the team '{name}'.")
 
 

@@ -15,7 +15,7 @@ from acme_manager.actions.access.teams import (
     change_team_with_audit,
     delete_team_with_audit,
 )
-from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.team import Team, TeamSettings
 from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing
@@ -56,7 +56,7 @@ class TeamResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @attrs.frozen(kw_only=True)
-class TeamParams(Team):
+class TeamParams(TeamSettings):
     """The body of PUT `/api/v1/team/{owner}`: the settings of a team. An empty list or 0 means no limit.
 
     - `groups`: the SSO groups whose members act for the team.
@@ -70,6 +70,14 @@ class TeamParams(Team):
     max_orders_per_week: int = 0
     protected_names: tuple[str, ...] = ()
     approved_names: tuple[str, ...] = ()
+
+
+class TeamChangeQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of PUT `/api/v1/team/{owner}`."""
+
+    inherit: Annotated[
+        bool, msgspec.Meta(description="Inherit everything from deleted teams with this name."), VALUE_REQUIRED
+    ] = False
 
 
 class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,18 +108,27 @@ async def get_team(owner: str) -> Response:
 @routes.put("/<owner>")
 @runs_on_leader("team.change")
 @describe_admin_route(
-    {204: Nothing}, body=TeamParams, problems=(*WRITE_PROBLEMS, 409), preview="POST /api/v1/declarations/check"
+    {204: Nothing},
+    body=TeamParams,
+    query=TeamChangeQuery,
+    problems=(*WRITE_PROBLEMS, 409),
+    preview="POST /api/v1/declarations/check",
 )
 async def change_team(owner: str) -> Response:
     """Create a team, or change its settings.
 
     Omitted limits and an omitted `protected_names` keep their values; send `[]` or `0` to remove them. `groups`,
     `approved_names` and `contact` are cleared if they are omitted.
+
+    If other groups would get what a deleted team with this name has left, the response is 409 unless `inherit` is set.
     """
+    inherit = parse_query(TeamChangeQuery).inherit
     params = await read_json_body(TeamParams, strict=True)
     sent_names = await read_sent_field_names()
     try:
-        await change_team_with_audit(owner, lambda current: _apply_team_params(current, params, sent_names))
+        await change_team_with_audit(
+            owner, lambda current: _apply_team_params(current, params, sent_names), inherit=inherit
+        )
     except InvalidRequest as error:
         raise_validation_errors(
             [_use_sent_field_name(field_error, sent_names) for field_error in error.validation_errors]
@@ -136,7 +153,7 @@ async def remove_team(owner: str) -> Response:
 def _apply_team_params(current: Team, params: TeamParams, sent_names: Collection[str]) -> Team:
     """Return the team that a PUT asks for. Raises InvalidRequest if the two names of a field contradict each other."""
     values = {}
-    for field in attrs.fields_dict(Team):
+    for field in attrs.fields_dict(TeamSettings):
         current_value = getattr(current, field)
         sent_values = {
             getattr(params, name) for name in (field, API_FIELD_NAMES.get(field)) if name and name in sent_names

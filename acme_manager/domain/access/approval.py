@@ -36,6 +36,7 @@ class TeamDecision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """One team's decision. `by` is empty and `at` (Unix milliseconds) is 0 if they were not recorded.
 
     `reason` explains a denial or withdrawal. Release 0.1.0 ignores it, and drops it when it rewrites the request.
+    `uids` are the UIDs of the team and of the issuer, if these have the name of an earlier team or issuer.
     """
 
     team: str
@@ -43,6 +44,7 @@ class TeamDecision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     by: str = ""
     at: int = 0
     reason: str = ""
+    uids: tuple[str, ...] = ()
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -105,11 +107,18 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return replace(self, teams=tuple(teams), decisions=decisions)
 
     def with_decision(
-        self, teams: Collection[str], status: ApprovalStatus, *, by: str = "", at: int = 0, reason: str = ""
+        self,
+        teams: Collection[str],
+        status: ApprovalStatus,
+        *,
+        by: str = "",
+        at: int = 0,
+        reason: str = "",
+        uids: tuple[str, ...] = (),
     ) -> ApprovalRequest:
         """Return the request with a decision that replaces the earlier decisions of these teams."""
         others = [decision for decision in self.decisions if decision.team not in teams]
-        new = [TeamDecision(team=team, status=status, by=by, at=at, reason=reason) for team in teams]
+        new = [TeamDecision(team=team, status=status, by=by, at=at, reason=reason, uids=uids) for team in teams]
         return replace(self, decisions=(*others, *new))
 
     @property

@@ -5,7 +5,7 @@ These are the pure rules. services/access/issuance_policy.py combines them with 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from acme_manager.domain.access.patterns import escape_glob_pattern, list_unmatched_names, matches_any_pattern
 from acme_manager.domain.access.team import Team
@@ -53,15 +53,19 @@ def _describe_restriction(kind: str, patterns: tuple[str, ...]) -> str:
     return f"; use the {kind} that you have access to ({allowed}), or ask an administrator for access"
 
 
-def has_issuer_grant(token: Token, team: Team, issuer: str) -> bool:
+def has_issuer_grant(token: Token, team: Team, issuer: str, accepts_uids: Callable[[Collection[str]], bool]) -> bool:
     """Return True if an administrator has named an issuer for a token, or for the team of the token's owner.
 
     Administrators and the server itself need no grant. An issuer that a team member has listed in a token is no
-    grant, because members would otherwise authorize themselves.
+    grant, because members would otherwise authorize themselves. `accepts_uids` says whether a grant with these UIDs
+    was given for this issuer, and not for an earlier issuer with the same name.
     """
-    if token.token_hash == INTERNAL_TOKEN_HASH or lists_issuer_literally(team.issuers, issuer):
+    if token.token_hash == INTERNAL_TOKEN_HASH:
         return True
-    return lists_issuer_literally(token.provenance.granted_issuers, issuer)
+    if lists_issuer_literally(team.issuers, issuer) and accepts_uids(team.issuer_uids or ()):
+        return True
+    provenance = token.provenance
+    return lists_issuer_literally(provenance.granted_issuers, issuer) and accepts_uids(provenance.issuer_uids)
 
 
 def lists_issuer_literally(patterns: Iterable[str], issuer: str) -> bool:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import attrs
+import msgspec
 
 from acme_manager.domain.access.patterns import name_overlaps_patterns
 from acme_manager.domain.certificates.names import clean_pasted_patterns
 
 
 @attrs.frozen(kw_only=True)
-class Team:
+class TeamSettings:
     """An owner's members and limits. An empty list or 0 means no limit. Limits never block renewals.
 
     Members of `groups` at the identity provider act for the owner, and create its tokens. `guards` are the protected
@@ -26,6 +29,18 @@ class Team:
     contact: str = ""  # shown to people who need this team's approval
     guards: tuple[str, ...] = ()  # patterns
     agreed: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class Team(TeamSettings):
+    """A stored team. `issuer_uids` are the UIDs of the granted issuers that have the name of an earlier issuer."""
+
+    issuer_uids: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The values that an administrator sets, by field name."""
+        return {field: getattr(self, field) for field in attrs.fields_dict(TeamSettings)}
 
     def normalized(self) -> Team:
         """Return the team with its patterns spelled as those of tokens are."""

@@ -18,6 +18,7 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.health.health import rate_outage
+from acme_manager.domain.refs import Ref
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
@@ -57,6 +58,7 @@ class AlertSubject(msgspec.Struct, frozen=True):
     owner: str
     level: SubjectLevel
     supersedes: tuple[str, ...] = ()
+    ref: Ref | None = None  # if the object is an issuer or DNS credentials
 
     @classmethod
     def from_alert(cls, alert: Alert, now: datetime) -> AlertSubject:
@@ -82,6 +84,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     created_at: datetime
     expires_at: datetime
     levels: Mapping[str, SubjectLevel]
+    refs: tuple[Ref, ...] | msgspec.UnsetType = msgspec.UNSET  # the silence does not apply to their successors
 
     def is_active(self, now: datetime) -> bool:
         """Return True until the silence expires. A silence from a clock that was ahead is not active."""

@@ -8,7 +8,7 @@ in the old format, so approvals keep working while a cluster has nodes of an ear
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 
 import attrs
@@ -19,6 +19,7 @@ from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, Ap
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import NotIndexed, Relation
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.teams import TeamStore
@@ -112,12 +113,29 @@ class ApprovalStore:
         """Return the request for exactly this issuer, as it was last written."""
         if issuer == ALL_ISSUERS:
             return self._read_legacy_request(owner, name)
-        return self._current.table.get(f"{owner}/{derive_approval_id(owner, issuer, name)}")
+        return self._drop_ended_decisions(self._current.table.get(f"{owner}/{derive_approval_id(owner, issuer, name)}"))
+
+    def _drop_ended_decisions(self, request: ApprovalRequest | None) -> ApprovalRequest | None:
+        """Drop the decisions of a predecessor of a team, or for a predecessor of the issuer; None if that is all."""
+        if request is None or not request.decisions:
+            return request
+        identities = self._teams.identities
+        issuer = identities.get(ObjectKind.ISSUER, request.issuer)
+        decisions = tuple(
+            decision
+            for decision in request.decisions
+            if issuer.accepts(decision.uids) and identities.get(ObjectKind.TEAM, decision.team).accepts(decision.uids)
+        )
+        return replace(request, decisions=decisions) if decisions else None
+
+    def list_stored_requests(self, owner: str = "") -> Sequence[ApprovalRequest]:
+        """Return the requests in the current format of an owner, or of all owners, with their ended decisions."""
+        table = self._current.table
+        return list(table.records_of_owner(owner) if owner else table.records())
 
     def iter_requests(self, owner: str = "") -> Iterator[ApprovalRequest]:
         """Yield the requests of an owner, or of all owners, in no particular order. The caller may wait in between."""
-        table = self._current.table
-        yield from table.records_of_owner(owner) if owner else table.records()
+        yield from filter(None, map(self._drop_ended_decisions, self.list_stored_requests(owner)))
         yield from self._iter_requests_without_issuer(owner)
 
     def find_request_by_id(self, request_id: str, owner: str = "") -> ApprovalRequest | None:
@@ -126,7 +144,7 @@ class ApprovalStore:
         `owner` shortens the search among the requests in the old format.
         """
         if request_id in self._keys_by_id:
-            return self._current.table.get(self._keys_by_id[request_id])
+            return self._drop_ended_decisions(self._current.table.get(self._keys_by_id[request_id]))
         return next(
             (request for request in self._iter_requests_without_issuer(owner) if request.id == request_id), None
         )
@@ -142,7 +160,8 @@ class ApprovalStore:
             if request is not None:
                 yield request
 
-    def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> AbstractContextManager[None]:
+    @contextmanager
+    def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> Iterator[None]:
         """Call `listener` with the key and value of each existing or changed request in the current format."""
 
         def index_and_notify(key: str) -> None:
@@ -152,9 +171,22 @@ class ApprovalStore:
                 self._keys_by_id.pop(request_id, None)
             else:
                 self._keys_by_id[request_id] = key
-            listener(key, request)
+            listener(key, self._drop_ended_decisions(request))
 
-        return self._current.table.replay_and_watch_changes(index_and_notify)
+        identities = self._teams.identities.collection.table
+
+        def on_identity_changed(identity_key: str) -> None:
+            identity = identities.get(identity_key)
+            if identity is not None and identity.uid:
+                for key, request in self._current.table.items():
+                    if identity.name == request.issuer or identity.name in request.teams:
+                        index_and_notify(key)
+
+        with (
+            identities.replay_and_watch_changes(on_identity_changed),
+            self._current.table.replay_and_watch_changes(index_and_notify),
+        ):
+            yield
 
     def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
         """Yield the requests in the old format, without the approved names that are only in a team's record."""
@@ -197,6 +229,11 @@ class ApprovalStore:
             self._remove_legacy_request(request)
         else:
             await self._current.delete(_build_request_key(request))
+
+    async def remove_requests_of_owner(self, owner: str) -> None:
+        """Remove all requests of an owner."""
+        for request in [*self.list_stored_requests(owner), *self._iter_requests_without_issuer(owner)]:
+            await self.remove(request)
 
     def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
         entry = self._legacy.table.get(f"{owner}/{name}")

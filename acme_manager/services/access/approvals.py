@@ -19,6 +19,7 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
@@ -50,6 +51,7 @@ class Approvals:
     def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
         self._deps = deps
         self._store = ApprovalStore(deps, teams)
+        self._identities = teams.identities
         self._lock = trio.Lock()
         self.changed = WakeupEvent()  # rings when there is a decision to act on
         self._pending_index = PendingApprovalIndex(self._with_current_teams)
@@ -122,6 +124,10 @@ class Approvals:
         """Return the requests of an owner, or of all owners, oldest first."""
         requests = [self._with_current_teams(request) for request in self._store.iter_requests(owner)]
         return sorted(requests, key=_OLDEST_FIRST)
+
+    def list_stored_requests(self) -> Sequence[ApprovalRequest]:
+        """Return the requests with an issuer, including the decisions that ended with a team or an issuer."""
+        return self._store.list_stored_requests()
 
     async def list_all_requests(self) -> Sequence[ApprovalRequest]:
         """Return the requests of all owners, oldest first, and let other tasks run meanwhile."""
@@ -260,8 +266,7 @@ class Approvals:
     async def remove_owner_requests(self, owner: str) -> None:
         """Remove the requests and approvals of an owner whose team is deleted."""
         async with self._lock:
-            for request in list(self._store.iter_requests(owner)):
-                await self._store.remove(request)
+            await self._store.remove_requests_of_owner(owner)
         self.changed.notify()
 
     def _find_outstanding_teams(self, owner: str, issuer: str, name: str) -> Sequence[str]:
@@ -348,7 +353,12 @@ class Approvals:
         reason: str = "",
     ) -> ApprovalRequest:
         now = to_unix_milliseconds(self._deps.clock.now())
-        return request.with_decision(teams, status, by=self._get_display_name(participant.name), at=now, reason=reason)
+        decider = self._get_display_name(participant.name)
+        issuer_uid = self._identities.get(ObjectKind.ISSUER, request.issuer).uid
+        for team in teams:
+            uids = tuple(filter(None, (self._identities.get(ObjectKind.TEAM, team).uid, issuer_uid)))
+            request = request.with_decision([team], status, by=decider, at=now, reason=reason, uids=uids)
+        return request
 
     async def _store_decision(self, request: ApprovalRequest, decide: Callable[[], ApprovalRequest]) -> ApprovalRequest:
         decided = await self._store.store_decision(request, decide)

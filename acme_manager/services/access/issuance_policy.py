@@ -32,11 +32,13 @@ from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certifica
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACTOR
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.identities import Identities
 
 _TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams page"
 
@@ -88,9 +90,9 @@ class CertificateAuthorizer:
         issuer, added = self._find_added_names(requested, existing)
         if added or move_to:
             self._check_teams_readable(requested, move_to or issuer, added)
-            self._check_issuer_allowed(caller, requested.owner, move_to or issuer)
+            self._check_issuer_allowed(caller, requested.owner, move_to or issuer, None if move_to else requested)
         elif existing is not None and _certifies_another_key(requested, existing):
-            self._check_restricted_issuer_grant(caller, requested.owner, issuer)
+            self._check_restricted_issuer_grant(caller, requested.owner, issuer, requested)
         if not added:
             return ""
         if self.deps.issuers.is_manual(requested.issuer):
@@ -188,7 +190,9 @@ class CertificateAuthorizer:
                 new_names[0],
             )
 
-    def _check_issuer_allowed(self, caller: Token, owner: str, issuer: str) -> None:
+    def _check_issuer_allowed(
+        self, caller: Token, owner: str, issuer: str, requested: Certificate | None = None
+    ) -> None:
         team = self._get_team(owner)
         if not allows_issuer(team.issuers, issuer):
             message = (
@@ -196,14 +200,27 @@ class CertificateAuthorizer:
                 f"({format_truncated_name_list(team.issuers)}), or {_TEAM_ADVICE}"
             )
             raise NameNotAllowed(message, issuer)
-        self._check_restricted_issuer_grant(caller, owner, issuer)
+        self._check_restricted_issuer_grant(caller, owner, issuer, requested)
 
-    def _check_restricted_issuer_grant(self, caller: Token, owner: str, issuer: str) -> None:
+    def _check_restricted_issuer_grant(
+        self, caller: Token, owner: str, issuer: str, requested: Certificate | None
+    ) -> None:
         """Raise NameNotAllowed if the issuer is restricted, and neither the token nor its team names it."""
         team = self._get_team(owner)
         config = self.deps.context.settings.issuers.get(issuer)
-        if config is None or not config.restricted or has_issuer_grant(caller, team, issuer):
+        if config is None or not config.restricted:
             return
+        identity = Identities(self.deps).get(ObjectKind.ISSUER, issuer)
+        if has_issuer_grant(caller, team, issuer, identity.accepts):
+            return
+        if has_issuer_grant(caller, team, issuer, lambda _uids: True):
+            if requested is not None and not identity.had_other_backend and self._is_renewal_by_client(requested):
+                return
+            raise NameNotAllowed(
+                f"the issuer '{issuer}' is restricted, and your grant is for an earlier issuer with this name: ask an "
+                f"administrator for a new token, or to run 'acme-manager issuer inherit {issuer}'",
+                issuer,
+            )
         grantees = f"the team '{owner}'"
         is_stored = self.deps.state.tokens.get(caller.id) is not None
         is_administrators_token = is_stored and caller.origin.role is CreatorRole.ADMINISTRATOR
@@ -250,6 +267,15 @@ class CertificateAuthorizer:
             f"{_TEAM_ADVICE}",
             requested.identifiers[0].value,
         )
+
+    def _is_renewal_by_client(self, requested: Certificate) -> bool:
+        """Return True if a client that holds its own key requests no new name."""
+        existing = self.deps.state.certificates.get(requested.id.key)
+        if existing is not None and existing.csr and requested.csr:
+            _, added = self._find_added_names(requested, existing)
+            if not added:
+                return True
+        return self._is_renewal_with_new_account(requested)
 
     def _is_renewal_with_new_account(self, requested: Certificate) -> bool:
         """Return True if an ACME client orders names that its owner holds, as it does after losing its account."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+import attrs
 import msgspec
 import trio
 
@@ -19,6 +20,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, RESERVED_OWNER_MESSAGE, SERVER_OWNER
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import UNFINISHED_WORK, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
@@ -104,18 +106,38 @@ class TeamStore:
         """Create or replace a team. Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied."""
         await self.update_team(owner, lambda _: team)
 
-    async def update_team(self, owner: str, transform: Callable[[Team], Team]) -> None:
-        """Apply a function to the stored team, and store the result. Raises the errors of `save_team`."""
+    async def update_team(self, owner: str, transform: Callable[[Team], Team], *, inherit: bool = False) -> None:
+        """Apply a function to the stored team, and store the result. Raises the errors of `save_team`.
+
+        With `inherit`, the team gets the decisions and the history of deleted teams with its name.
+        """
         keys.TEAM.build_path(self.deps.certificate_prefix, owner)  # validates the name
 
         def transform_and_validate(stored: Team | None) -> Team:
             team = transform(stored or Team()).normalized()
             self.validate_team(owner, team)
-            return team
+            return self.bind_issuer_grants(team, stored or Team())
 
         async with self._write_lock:
             await self.pending_deletions.discard(owner)  # an interrupted deletion must not undo this later request
+            if self.identities.is_recorded(ObjectKind.TEAM, owner) and not self._teams.is_unreadable(owner):
+                await self._teams.reread(owner)  # the outcome of a deletion or creation may have been unknown
+            if self.is_deleted(owner):
+                transform_and_validate(None)  # a refused request changes nothing
+                await self.identities.prepare_creation(ObjectKind.TEAM, owner)
             await self._teams.edit(owner, transform_and_validate)
+            if inherit:
+                await self.identities.inherit(ObjectKind.TEAM, owner)
+
+    def is_deleted(self, owner: str) -> bool:
+        """Return True if an owner has no team, but has had a team."""
+        exists = self._teams.table.get(owner) is not None or self._teams.is_unreadable(owner)
+        return not exists and self.identities.is_recorded(ObjectKind.TEAM, owner)
+
+    def bind_issuer_grants(self, team: Team, previous: Team) -> Team:
+        """Return an edited team with the UIDs of the issuers that are granted to the team."""
+        uids = self.identities.bind_issuer_grants(team.issuers, previous.issuers, previous.issuer_uids or ())
+        return attrs.evolve(team, issuer_uids=uids or msgspec.UNSET)
 
     async def matches_storage(self, owner: str) -> bool:
         """Return True if this node's copy of a team equals storage. Raises StorageUnavailable, StorageDenied."""
@@ -152,8 +174,9 @@ class TeamStore:
 
     async def remove_team(self, owner: str) -> None:
         """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound and the errors of `save_team`."""
-        self.get_team(owner)
-        await self._teams.delete(owner)
+        async with self._write_lock:
+            await self.identities.prepare_team_deletion(owner, self.get_team(owner).groups)
+            await self._teams.delete(owner)
 
 
 def describe_unreadable_team(owner: str) -> str:

@@ -64,6 +64,7 @@ from acme_manager.services.access.token_validation import (
 )
 from acme_manager.services.access.token_writer import TokenPathListing, TokenWriter, is_same_token
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.identities import Identities
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import KeyedLocks, PeriodicYielder, run_in_thread_if
 
@@ -96,6 +97,7 @@ class Tokens:
         self._cluster = deps.ring
         self._owners = owners
         self._users = users
+        self._identities = Identities(deps)
         self._teams = deps.collections.open(TEAMS, deps.state.teams)
         self._settings = deps.context.settings
         self._writer = TokenWriter(deps)
@@ -242,6 +244,9 @@ class Tokens:
         provenance = derive_provenance(token, old, origin)
         provenance = replace(
             provenance,
+            issuer_uids=self._identities.bind_issuer_grants(
+                provenance.granted_issuers, old.issuers if old else (), provenance.issuer_uids
+            ),
             host=host or provenance.host,
             account_generation=provenance.account_generation + int(end_acme_accounts),
         )

@@ -15,6 +15,8 @@ from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import AlertSubject, compute_subject_digest
 from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.health.health import HealthLevel, evaluate_health
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.services.alerts import system
 from acme_manager.services.alerts.alerts import LEADERLESS_ALERT_KEYS, AlertCollector, AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience
 from acme_manager.services.alerts.certificate_alerts import (
@@ -29,10 +31,22 @@ from acme_manager.services.alerts.host_alerts import (
     get_notification_key,
     group_host_problems,
 )
+from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
+from acme_manager.services.alerts.unrestricted_cas import UNRESTRICTED_CA_ALERT_PREFIX
 from acme_manager.services.catalogue.host_index import HostProblemGroup
 from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_status import HostStatus
 from acme_manager.util.concurrency import CooperativeIterator
+
+_SUBJECT_KIND_BY_ALERT_PREFIX = {
+    system.ISSUER_ALERT_PREFIX: ObjectKind.ISSUER,
+    system.ACCOUNT_ALERT_PREFIX: ObjectKind.ISSUER,
+    system.OTHER_CA_ALERT_PREFIX: ObjectKind.ISSUER,
+    system.WINDOWS_ALERT_PREFIX: ObjectKind.ISSUER,
+    RATE_LIMIT_ALERT_PREFIX: ObjectKind.ISSUER,
+    UNRESTRICTED_CA_ALERT_PREFIX: ObjectKind.ISSUER,
+    system.DNS_CREDENTIALS_ALERT_PREFIX: ObjectKind.DNS_CREDENTIALS,
+}
 
 
 def can_be_silenced(alert: Alert) -> bool:
@@ -53,8 +67,16 @@ class SubjectIndex:
             return ()
         keys = (alert.key, *(f"{alert.key} {part}" for part in alert.parts))
         return self.by_alert_key.get(alert.key) or [
-            _build_subject(replace(alert, key=key), self.forecast) for key in keys
+            replace(_build_subject(replace(alert, key=key), self.forecast), ref=_find_ref(alert)) for key in keys
         ]
+
+
+def _find_ref(alert: Alert) -> Ref | None:
+    """Return the issuer or the DNS credentials that an alert is about."""
+    for prefix, kind in _SUBJECT_KIND_BY_ALERT_PREFIX.items():
+        if alert.key.startswith(prefix):
+            return Ref(kind=kind, name=alert.key.removeprefix(prefix))
+    return None
 
 
 async def index_viewer_subjects(

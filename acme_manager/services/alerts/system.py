@@ -55,6 +55,9 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, is_message_about_down_hosts
 
+ACCOUNT_ALERT_PREFIX = "account at "
+OTHER_CA_ALERT_PREFIX = "other CA of "
+WINDOWS_ALERT_PREFIX = "windows of "
 DNS_CREDENTIALS_ALERT_PREFIX = "failed DNS credentials "
 NO_LEADER_ALERT_KEY = "leader"
 _READ_ONLY_MESSAGE = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
@@ -174,7 +177,7 @@ def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> It
             reason = format_as_sentence(finding.error) + _describe_failover(context, name)
             yield alert(ISSUER_ALERT_PREFIX + name, runbook_key, name, reason=reason, since=finding.since)
         if finding.warning:
-            yield alert(f"account at {name}", finding.warning_key, name, reason=finding.warning)
+            yield alert(ACCOUNT_ALERT_PREFIX + name, finding.warning_key, name, reason=finding.warning)
 
 
 def _dns_credentials_alerts(context: SystemAlertContext) -> Iterator[Alert]:
@@ -219,7 +222,7 @@ def _previous_ca_certificate_alerts(context: SystemAlertContext) -> Iterator[Ale
             since = finding.new_ca_since  # unknown for a CA without an ACME account
             detail = f"The issuer has used its current CA since {format_utc_time(since)}." if since else ""
             yield build_runbook_alert(
-                f"other CA of {name}", "other CA", subject, name, reason=detail, since=since, page="operations"
+                OTHER_CA_ALERT_PREFIX + name, "other CA", subject, name, reason=detail, since=since, page="operations"
             )
 
 
@@ -298,7 +301,7 @@ def _moved_renewal_window_alerts(context: SystemAlertContext) -> Iterator[Alert]
     for name, moved in context.moved_windows.items():
         if moved.should_alert(context.clock.now().timestamp()):
             yield build_runbook_alert(
-                f"windows of {name}",
+                WINDOWS_ALERT_PREFIX + name,
                 "windows",
                 name,
                 reason=f"Certificates affected so far: {moved.number:,}",

@@ -13,6 +13,8 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
+UNRESTRICTED_CA_ALERT_PREFIX = "unrestricted CA "
+
 
 async def unrestricted_ca_alerts(deps: NodeDeps) -> list[Alert]:
     """Return an alert for each unrestricted private issuer, with the tokens that can get any name from it."""
@@ -40,7 +42,7 @@ async def unrestricted_ca_alerts(deps: NodeDeps) -> list[Alert]:
             )
             alerts.append(
                 build_runbook_alert(
-                    f"unrestricted CA {issuer}", "unrestricted CA", issuer, reason=details, page="tokens"
+                    UNRESTRICTED_CA_ALERT_PREFIX + issuer, "unrestricted CA", issuer, reason=details, page="tokens"
                 )
             )
     return alerts

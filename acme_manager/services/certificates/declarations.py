@@ -138,7 +138,7 @@ class DeclarationChecker:
                     self.check_owner(owner)
                     self._teams.validate_team(owner, team, self._planned_issuers)
             if not result.errors:
-                self._declared_teams[owner] = team
+                self._declared_teams[owner] = self._teams.bind_issuer_grants(team, existing_teams.get(owner, Team()))
             results.append(result)
         return results
 
@@ -362,8 +362,7 @@ def _list_changed_team_fields(current: Team, declared: Team) -> list[str]:
 
 def _to_comparable_values(team: Team) -> Mapping[str, object]:
     """Return a team's settings, with sets for the lists, whose order has no effect."""
-    values = attrs.asdict(team, recurse=False)
-    return {field: set(value) if isinstance(value, tuple) else value for field, value in values.items()}
+    return {field: set(value) if isinstance(value, tuple) else value for field, value in team.settings.items()}
 
 
 def _get_comparable_settings(certificate: Certificate | CertificateParams) -> Mapping[str, object]:

@@ -10,6 +10,7 @@ import structlog
 import trio
 
 from acme_manager.config.stored_entries import with_stored_entries
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.errors import ConfigInvalid, Conflict, InvalidRequest, Unavailable
 from acme_manager.services.issuer_settings.record import (
     ISSUER_SETTINGS,
@@ -18,6 +19,7 @@ from acme_manager.services.issuer_settings.record import (
     check_record_size,
 )
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.identities import Identities
 from acme_manager.services.settings import ConfigSubscriber, Reconfigurable, prepare_parts
 from acme_manager.storage.records import limit_storage_wait
 from acme_manager.util.concurrency import WakeupEvent
@@ -37,6 +39,7 @@ class IssuerSettingsStore:
         self.record = IssuerSettingsRecord()
         self.components: list[Reconfigurable] = [ConfigSubscriber(deps.solvers.apply_credentials)]
         self.refresh_requested = WakeupEvent()
+        self.identities = Identities(deps)
         self._deps = deps
         self._collection = deps.collections.open(ISSUER_SETTINGS)
         self._collection.table.add_listener(lambda _key: self.refresh_requested.notify())
@@ -100,11 +103,21 @@ class IssuerSettingsStore:
 
             try:
                 async with self._apply_on_success(record):
+                    await self._prepare_identities(previous, record)
                     await self._collection.edit("", replace_previous)
                     self.record = self._get_copy()  # with the new revision
             except ConfigInvalid as error:
                 raise InvalidRequest(f"the server can't use these settings: {error.error_lines}") from error
             return previous, self.record
+
+    async def _prepare_identities(self, previous: IssuerSettingsRecord, record: IssuerSettingsRecord) -> None:
+        """Record the entries that a change may delete, and give new UIDs to the successors that the change adds."""
+        await self.identities.record_config()
+        entries = record.build_entries()
+        for name in entries.issuers.keys() - previous.issuers.keys():
+            await self.identities.prepare_creation(ObjectKind.ISSUER, name, entries.issuers[name])
+        for name in entries.dns_credentials.keys() - previous.dns_credentials.keys():
+            await self.identities.prepare_creation(ObjectKind.DNS_CREDENTIALS, name, entries.dns_credentials[name])
 
     def _get_copy(self) -> IssuerSettingsRecord:
         return self._collection.table.get("") or IssuerSettingsRecord()

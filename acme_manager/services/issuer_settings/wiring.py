@@ -17,7 +17,9 @@ from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import WakeupEvent
 
+_IDENTITIES_INTERVAL_SECONDS = 60.0  # a run accesses storage only after a change
 _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
 
 
@@ -41,6 +43,11 @@ def build_issuer_settings_service(
         Relation.SETTING_NAMES_DNS_CREDENTIALS, lambda name: list_credentials_references(settings.config, name)
     )
     dns_status = DnsStatusRecords(deps.collections, deps.ring, settings, deps.clock)
+    config_changed = WakeupEvent()
+    tasks.recheck_triggers.append(config_changed)
+    tasks.on_leader.add_periodic_worker(
+        _IDENTITIES_INTERVAL_SECONDS, "issuer identities", store.identities.record_config, config_changed
+    )
     return IssuerSettingsService(
         settings=settings,
         store=store,

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
-from acme_manager.domain.alerts.silence import Silence
+from acme_manager.domain.alerts.silence import AlertSubject, Silence
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import NotIndexed
 from acme_manager.errors import Conflict
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import Grouped
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.identities import Identities
 from acme_manager.storage import keys
 
 MAX_SILENCES_PER_OWNER = 50  # the administrators count as one owner
@@ -38,6 +40,7 @@ class Silences:
 
     def __init__(self, deps: NodeDeps) -> None:
         self._clock = deps.clock
+        self._identities = Identities(deps)
         self.collection = deps.collections.open(SILENCES)
 
     @property
@@ -47,9 +50,23 @@ class Silences:
 
     def list_active(self) -> Sequence[Silence]:
         """Return the silences that have not ended, in the order of their expiry."""
-        now = self._clock.now()
-        active = (silence for silence in self.collection.table.records() if silence.is_active(now))
+        active = (silence for silence in self.collection.table.records() if self._applies(silence))
         return sorted(active, key=lambda silence: (silence.expires_at, silence.id))
+
+    def _applies(self, silence: Silence) -> bool:
+        """Return False if a silence has ended, or belongs to a predecessor of its team, issuer or DNS credentials."""
+        return (
+            silence.is_active(self._clock.now())
+            and self._identities.get(ObjectKind.TEAM, silence.owner).includes_time(silence.created_at)
+            and all(self._identities.get(ref.kind, ref.name).accepts([ref.uid]) for ref in silence.refs or ())
+        )
+
+    def resolve_refs(self, subjects: Iterable[AlertSubject]) -> tuple[Ref, ...] | msgspec.UnsetType:
+        """Return the `refs` for a silence of these subjects."""
+        refs = dict.fromkeys(subject.ref for subject in subjects if subject.ref is not None)
+        if not refs or not self._identities.collection.is_supported:
+            return msgspec.UNSET
+        return tuple(self._identities.get_ref(ref.kind, ref.name) for ref in refs)
 
     async def save(self, silence: Silence) -> None:
         """Add a silence, which replaces its owner's silence of the same alert. Raises Conflict."""
@@ -60,9 +77,8 @@ class Silences:
             )
 
         def add_silence(silences: dict[str, Silence]) -> None:
-            now = self._clock.now()
             for other in list(silences.values()):
-                if (other.owner, other.alert_id) == (silence.owner, silence.alert_id) or not other.is_active(now):
+                if (other.owner, other.alert_id) == (silence.owner, silence.alert_id) or not self._applies(other):
                     del silences[other.id]
             silences[silence.id] = silence
             _check_limits(silences.values(), silence.owner)

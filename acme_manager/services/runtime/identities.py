@@ -7,7 +7,7 @@ leaves a successor with its predecessor's rights. A grant records the UIDs of th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 
 import msgspec
@@ -17,6 +17,7 @@ from acme_manager.config.model import Config, DnsCredentials, IssuerConfig
 from acme_manager.domain.access.restrictions import lists_issuer_literally
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref, generate_uid, resolve_uid
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.issuers.ca_identity import identify_ca
@@ -35,7 +36,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The latest object with a name. The first object has no `uid` and no `created_at`.
 
     `inherits` says whether the grants and the history of earlier objects with the name apply. `backend`, `is_in_file`
-    and `is_absent` describe an issuer or DNS credentials as the leader last saw them.
+    and `is_absent` describe an issuer or DNS credentials as the leader last saw them. `had_other_backend` says whether
+    a predecessor had another backend. `groups` are those of the team that was deleted last.
     """
 
     kind: ObjectKind
@@ -46,6 +48,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     backend: Backend | None = None
     is_in_file: bool = False
     is_absent: bool = False
+    had_other_backend: bool = False
+    groups: tuple[str, ...] = ()
 
     def accepts(self, uids: Collection[str]) -> bool:
         """Return True if a grant that has recorded these UIDs applies to this object."""
@@ -106,37 +110,54 @@ class Identities:
                     uids.append(uid)
         return tuple(sorted(uids))
 
-    def has_predecessor(self, kind: ObjectKind, name: str, entry: IssuerConfig | DnsCredentials | None = None) -> bool:
-        """Return True if a new object would succeed a deleted object. A move from `config.yml` is no deletion."""
+    def is_recorded(self, kind: ObjectKind, name: str) -> bool:
+        """Return True if a name is known to have been used."""
         key = _build_key(kind, name)
-        recorded = self.collection.table.get(key)
-        if recorded is None:
-            return self.collection.is_unreadable(key)
-        return not (recorded.is_in_file and entry is not None and recorded.backend == _identify_backend(entry))
+        return self.collection.table.get(key) is not None or self.collection.is_unreadable(key)
+
+    def plan_successor(
+        self, kind: ObjectKind, name: str, entry: IssuerConfig | DnsCredentials | None = None
+    ) -> Identity | None:
+        """Return the identity for a new stored object; None if its name is new, or if it moves from `config.yml`."""
+        predecessor = self.get(kind, name)
+        backend = None if entry is None else _identify_backend(entry)
+        if not self.is_recorded(kind, name) or (predecessor.is_in_file and predecessor.backend == backend):
+            return None
+        return Identity(
+            kind=kind,
+            name=name,
+            uid=generate_uid(),
+            created_at=from_unix_milliseconds(to_unix_milliseconds(self._clock.now())),  # as exact as audit entries
+            inherits=False,
+            had_other_backend=predecessor.had_other_backend or predecessor.backend != backend,
+            backend=backend,
+            groups=predecessor.groups,
+        )
 
     async def prepare_creation(
-        self, kind: ObjectKind, name: str, entry: IssuerConfig | DnsCredentials | None = None, *, inherit: bool = False
+        self, kind: ObjectKind, name: str, entry: IssuerConfig | DnsCredentials | None = None
     ) -> None:
         """Give a new UID to an object that is about to be stored under the name of a deleted object."""
-        if self.has_predecessor(kind, name, entry):
-            successor = Identity(
-                kind=kind,
-                name=name,
-                uid=generate_uid(),
-                created_at=self._clock.now(),
-                inherits=inherit,
-                backend=None if entry is None else _identify_backend(entry),
-            )
+        successor = self.plan_successor(kind, name, entry)
+        if successor is not None:
             await self.collection.edit(_build_key(kind, name), lambda _: successor)
 
-    async def prepare_deletion(self, kind: ObjectKind, name: str) -> None:
-        """Record that a name has been used, so that the next object with the name is a successor."""
-        await self._record([Identity(kind=kind, name=name)])
+    async def prepare_team_deletion(self, owner: str, groups: tuple[str, ...]) -> None:
+        """Record that a team has existed, so that the next team with the name is a successor."""
+        if self.collection.is_supported:
+            await self._update(self.get(ObjectKind.TEAM, owner), groups=groups)
 
     async def inherit(self, kind: ObjectKind, name: str) -> None:
         """Give an object the grants and the history of all earlier objects with its name."""
-        if not self.get(kind, name).inherits:
-            await self.collection.edit(_build_key(kind, name), lambda _: replace(self.get(kind, name), inherits=True))
+        identity = self.get(kind, name)
+        if not identity.inherits:
+            await self._update(identity, inherits=True, had_other_backend=False)
+
+    async def _update(self, identity: Identity, **changes: object) -> None:
+        await self.collection.edit(
+            _build_key(identity.kind, identity.name),
+            lambda stored: replace(self._follow_config(stored or identity), **changes),
+        )
 
     async def record_config(self) -> None:
         """Record which issuers and DNS credentials exist. Accesses storage only after a change."""
@@ -144,10 +165,7 @@ class Identities:
         changed = [recorded for recorded in table.records() if self._follow_config(recorded) != recorded]
         for kind, entries in _group_entries(self._settings.config).items():
             changed += [Identity(kind=kind, name=name) for name in entries if table.get(_build_key(kind, name)) is None]
-        await self._record(changed)
-
-    async def _record(self, identities: Iterable[Identity]) -> None:
-        by_key = {_build_key(identity.kind, identity.name): identity for identity in identities}
+        by_key = {_build_key(identity.kind, identity.name): identity for identity in changed}
         readable_keys = [key for key in by_key if not self.collection.is_unreadable(key)]
         if readable_keys and self.collection.is_supported:
             await self.collection.edit_many(
@@ -172,7 +190,7 @@ class Identities:
         current = replace(recorded, backend=backend, is_in_file=not entry.is_stored, is_absent=False)
         if previous.type != backend.type or (recorded.is_absent and previous != backend):
             uid = resolve_uid(recorded.kind, f"{name}/{recorded.uid}/{backend.id}", "")  # the same on every node
-            return replace(current, uid=uid, created_at=None, inherits=False)
+            return replace(current, uid=uid, created_at=None, inherits=False, had_other_backend=True)
         return current
 
 

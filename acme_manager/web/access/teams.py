@@ -102,6 +102,7 @@ async def show_team_form(viewer: Viewer, form: Form, error: BaseException | None
         viewer,
         owner=edited or owner,
         edited_team=edited,
+        can_inherit=current_services().access.teams.is_deleted(owner),
         owners_without_team=sorted(
             current_services().access.owners.list_owners() - current_services().access.teams.list_teams().keys()
         ),
@@ -130,7 +131,7 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
         check_no_concurrent_edit(form, _team_to_form(current))
         return _parse_team_form(form)
 
-    await change_team_with_audit(owner, apply_form_to_team)
+    await change_team_with_audit(owner, apply_form_to_team, inherit=form.is_checked("inherit"))
     return redirect_to("teams", flash="team-changed" if edited else "team-created")
 
 
@@ -197,7 +198,7 @@ def _describe_issuer_choice(name: str) -> str:
 def _team_to_form(team: Team) -> Form:
     """Return the form filled in with a team's settings."""
     fields = {}
-    for name, value in attrs.asdict(team).items():
+    for name, value in team.settings.items():
         text = " ".join(value) if isinstance(value, tuple) else str(value or "")
         fields[name] = (text,)
     checked_issuers = tuple(issuer for issuer in _list_issuer_choices(team.issuers) if issuer in team.issuers)

@@ -84,6 +84,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "restore-reviewed": "The review of the restore is complete. Certificates that were on hold can now be replaced.",
     "team-created": "The team has been created.",
     "team-changed": "The team has been saved. Saving a team does not revoke any existing tokens.",
+    "issuer-inherited": "The issuer has inherited the grants.",
     "default-issuer-set": "The default issuer has been changed. Existing certificates keep their issuer.",
     "default-issuer-unset": "The issuer is no longer the default.",
     "issuer-deleted": "The issuer has been deleted.",

@@ -15,6 +15,7 @@ from acme_manager.actions.issuer_settings import (
     analyze_issuer_settings,
     delete_issuer_with_audit,
     get_issuer_settings,
+    inherit_issuer_grants_with_audit,
     run_issuer_test,
     save_issuer_with_audit,
     set_default_issuer_with_audit,
@@ -94,6 +95,13 @@ async def submit_default_issuer(_viewer: Viewer, form: Form) -> Response:
     is_default = not form.is_checked("unset")
     await set_default_issuer_with_audit(form["name"], is_default=is_default)
     return redirect_to("issuers", flash="default-issuer-set" if is_default else "default-issuer-unset")
+
+
+@form_handler(routes, "issuer-inherit", "issuer.change", admin=True)
+async def submit_inherit_grants(_viewer: Viewer, form: Form) -> Response:
+    """Give an issuer the grants for earlier issuers with its name."""
+    await inherit_issuer_grants_with_audit(form["name"])
+    return redirect_to("issuers", flash="issuer-inherited")
 
 
 @form_handler(routes, "issuer-test", "issuer.test", admin=True)

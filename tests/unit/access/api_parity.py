@@ -97,6 +97,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /issuer": ["GET /issuers"],
     "GET /issuer-edit": ["GET /known-cas", "GET /issuers/{name}"],
     "POST /issuer-edit": ["PUT /issuers/{name}"],
+    "POST /issuer-inherit": ["POST /issuers/{name}/inherit"],
     "POST /issuer-default": ["PUT /issuers/{name}/default", "DELETE /issuers/{name}/default"],
     "POST /issuer-test": ["POST /issuers/{name}/test"],
     "POST /issuer-delete": ["DELETE /issuers/{name}"],

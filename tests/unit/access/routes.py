@@ -326,6 +326,7 @@ ACCESS_API = (
     Route(
         "DELETE /api/v1/issuers/<name>", ADMINISTRATOR, path="/api/v1/issuers/stored", given=scene.given_stored_issuer
     ),
+    Route("POST /api/v1/issuers/<name>/inherit", ADMINISTRATOR, path="/api/v1/issuers/test/inherit"),
     Route("PUT /api/v1/issuers/<name>/default", ADMINISTRATOR, path="/api/v1/issuers/test/default"),
     Route(
         "DELETE /api/v1/issuers/<name>/default",
@@ -813,6 +814,7 @@ DNS_CREDENTIALS_FORM = {"provider": "rfc2136", "zones": "stored.example"} | {
 ADMINISTRATION_PAGES = (
     Route("GET /ui/issuer-edit", ADMINISTRATOR, query={"edited": "stored"}, given=scene.given_stored_issuer),
     Route("POST /ui/issuer-edit", ADMINISTRATOR, form=STORED | scene.STORED_ISSUER),
+    Route("POST /ui/issuer-inherit", ADMINISTRATOR, form={"name": "test"}),
     Route("POST /ui/issuer-default", ADMINISTRATOR, form={"name": "test"}),
     Route("POST /ui/issuer-test", ADMINISTRATOR, form=STORED, given=scene.given_stored_issuer, changes=False),
     Route("GET /ui/issuer-delete", ADMINISTRATOR, query=STORED, given=scene.given_stored_issuer),

@@ -165,6 +165,7 @@ POSTS: Mapping[str, Post] = {
     "ui_issuer_setup.submit_save_issuer": Post(who=Role.ADMIN, fields={"ca": "other", "name": "{name}"}),
     "ui_issuer_setup.submit_test_issuer": Post(who=Role.ADMIN, fields={"name": "test"}),
     "ui_issuer_setup.submit_default_issuer": Post(who=Role.ADMIN, fields={"name": "test"}),
+    "ui_issuer_setup.submit_inherit_grants": Post(who=Role.ADMIN, fields={"name": "test"}),
     "ui_issuer_setup.submit_delete_issuer": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_dns_credentials.submit_save_dns_credentials": Post(
         who=Role.ADMIN, fields={"provider": "rfc2136", "name": "{name}"}

@@ -1,0 +1,90 @@
+"""Says what a team or an issuer would inherit from a deleted object with its name. For administrators only."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.restrictions import lists_issuer_literally
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import Conflict
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.util.concurrency import CooperativeIterator
+
+
+async def describe_team_inheritance(owner: str) -> str:
+    """Return what a new team can't avoid receiving from a deleted team; empty if nothing. Raises Unavailable."""
+    services = current_services()
+    teams = services.access.teams
+    if not teams.is_deleted(owner):
+        return ""
+    counts = {
+        "certificates": services.certificates.actions.count_for_owner(owner),
+        "deleted certificates": len(
+            await services.certificates.deleted.list_sources(CertificateAccessFilter(owner), ())
+        ),
+        "tokens": len(services.access.team_deletion.list_team_tokens(owner)),
+        "endpoints": services.endpoints.registry.count_of_owner(owner),
+    }
+    remaining = ", ".join(f"{noun} ({count:,})" for noun, count in counts.items() if count)
+    if not remaining:
+        return ""
+    return f"the new team's members get what the deleted team '{owner}' has left, with any private keys: {remaining}"
+
+
+def reject_unconfirmed_inheritance(owner: str, team: Team, inheritance: str) -> None:
+    """Raise Conflict if an inheritance would go to other groups than those of the deleted team."""
+    predecessor = current_services().access.identities.get(ObjectKind.TEAM, owner)
+    if inheritance and set(team.groups) != set(predecessor.groups):
+        raise Conflict(
+            f"the team needs confirmation, because {inheritance}. Choose another name, or confirm that the team "
+            "inherits all this, and also the deleted team's approval decisions, silences and audit log: use the "
+            "checkbox in the web UI, 'acme-manager team create --inherit', or inherit=true in the API"
+        )
+
+
+async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
+    """Return the grants of earlier issuers that an existing or planned issuer lacks; empty if there are none."""
+    services = current_services()
+    access = services.access
+    name = issuer.name
+    identity = access.identities.get(ObjectKind.ISSUER, name)
+    if name not in services.settings.issuers:
+        identity = access.identities.plan_successor(ObjectKind.ISSUER, name, issuer) or identity
+    if identity.inherits:
+        return ""
+    tokens = [
+        f"{token.username}/{token.token_name or token.id}"
+        async for token in CooperativeIterator(access.tokens.list_tokens())
+        if not token.was_issued_to_host  # such a token only downloads, which needs no grant
+        and lists_issuer_literally(token.provenance.granted_issuers, name)
+        and not identity.accepts(token.provenance.issuer_uids)
+    ]
+    teams = [
+        owner
+        async for owner, team in CooperativeIterator(access.teams.list_teams().items())
+        if lists_issuer_literally(team.issuers, name) and not identity.accepts(team.issuer_uids or ())
+    ]
+    decisions = [
+        f"{request.name} for {request.owner}"
+        async for request in CooperativeIterator(access.approvals.list_stored_requests())
+        if request.issuer == name and not all(identity.accepts(decision.uids) for decision in request.decisions)
+    ]
+    grants = _format_lists({"tokens": tokens, "teams": teams, "approvals": decisions})
+    if not grants:
+        return ""
+    description = f"'{name}' does not inherit the grants for an earlier issuer with this name ({grants})."
+    if not issuer.restricted and (tokens or teams):
+        description += " The tokens and teams need no grant while the issuer is not restricted."
+    return description
+
+
+def _format_lists(names_by_noun: Mapping[str, Collection[str]]) -> str:
+    return "; ".join(
+        f"{noun}: {format_truncated_name_list(sorted(names), len(names))}"
+        for noun, names in names_by_noun.items()
+        if names
+    )
