@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import AlertSubject, compute_subject_digest
 from acme_manager.domain.certificates.identity import has_derived_uid
@@ -39,7 +40,7 @@ from acme_manager.services.catalogue.host_status import HostStatus
 from acme_manager.util.concurrency import CooperativeIterator
 
 _SUBJECT_KIND_BY_ALERT_PREFIX = {
-    system.ISSUER_ALERT_PREFIX: ObjectKind.ISSUER,
+    ISSUER_ALERT_PREFIX: ObjectKind.ISSUER,
     system.ACCOUNT_ALERT_PREFIX: ObjectKind.ISSUER,
     system.OTHER_CA_ALERT_PREFIX: ObjectKind.ISSUER,
     system.WINDOWS_ALERT_PREFIX: ObjectKind.ISSUER,

@@ -140,6 +140,29 @@ async def test_default_issuer_changes_only_if_a_file_says_so():
         assert not site.services.settings.chosen_default_issuer
 
 
+async def test_commands_confirm_what_successors_inherit():
+    issuer = "version: 1\nissuers: [{name: a, ca_dir_url: 'https://ca.test/dir', restricted: true}]"
+    team = "version: 1\nteams: [{owner: web, issuers: [a]}]"
+    async with open_site() as site:
+        await site.apply(issuer)
+        await site.apply(team)
+        await site.run("issuer", None, "delete", "a", "--yes", "--force")
+        plan = await site.run("diff", issuer)
+        assert "teams: web" in plan.stdout + plan.stderr
+        await site.apply(issuer)
+        preview = ("issuer", None, "inherit", "a", "--dry-run")
+        assert "teams: web" in (await site.run(*preview)).stdout
+        await site.run("issuer", None, "inherit", "a", "--yes")
+        assert "no such grants" in (await site.run(*preview)).stdout
+
+        await site.run("certificate", None, "request", "lab.example", "--owner", "web", "--issuer", "a")
+        await site.run("team", None, "delete", "web", "--yes")
+        creation = ("team", None, "create", "web", "--group", "other")
+        assert "certificates (1)" in (await site.run(*creation)).stderr
+        await site.run(*creation, "--inherit")
+        assert site.services.access.teams.get_team("web").groups == ("other",)
+
+
 async def test_omitted_key_never_opens_a_private_ca(monkeypatch, tmp_path):
     monkeypatch.setattr(IssuerSettingsValidator, "_check_private_ca", lambda *_: ())  # requires embedded storage
     omitted = "version: 1\nissuers: [{name: private, type: vault-pki, role: servers}]"
