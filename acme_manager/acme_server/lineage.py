@@ -47,18 +47,13 @@ _MIN_UNIQUE_SERIAL_DIGITS = 16  # unique across CAs: public CAs use at least 64 
 
 
 class CertificateSerialIndex:
-    """Looks up this node's certificate records by serial number, ARI certificate ID or names."""
+    """Looks up this node's certificate records by ARI certificate ID or names."""
 
     def __init__(
         self, state: ClusterState, read_certificate: Callable[[CertificateId], Awaitable[StoredCertificate]]
     ) -> None:
         self.state = state
         self._read_certificate = read_certificate
-        self._index = state.serials
-
-    async def has_serial(self, serial: str) -> bool:
-        """Return whether there is a record of a certificate with this serial number (in hex)."""
-        return await self._index.get_latest(serial) is not None
 
     async def find_by_ari_id(self, certificate_id: str) -> Certificate | None:
         """Return the record for an ARI certificate ID (RFC 9773), even if the certificate has been renewed since.
@@ -68,7 +63,7 @@ class CertificateSerialIndex:
         """
         serial = extract_serial_from_ari_id(certificate_id)
         authority_key_id = certificate_id.partition(".")[0]
-        matches = await self._index.get_all(serial)
+        matches = await self.state.serials.look_up(serial).find_records()
         if len(matches) > 1 or len(serial) < _MIN_UNIQUE_SERIAL_DIGITS:
             stored = []
             for match in matches:

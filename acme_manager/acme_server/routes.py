@@ -42,7 +42,7 @@ from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
-from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
+from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, Unavailable
 from acme_manager.http_server.forwarding.forward import serve_on_leader
 from acme_manager.http_server.middleware import with_audit_action
@@ -121,9 +121,8 @@ async def get_renewal_info(certificate_id: str) -> Response:
     serial = extract_serial_from_ari_id(certificate_id)
     document = None
     record = await current_acme_server().serials.find_by_ari_id_strictly(certificate_id)
-    if current_services().certificates.actions.was_revoked_by_authority(
-        extract_authority_key_id(certificate_id), serial
-    ):
+    status = state.serials.look_up(serial, authority=extract_authority_key_id(certificate_id))
+    if status.revoked_until > to_unix_milliseconds(now):
         document = build_immediate_renewal_info(now)
     elif record is not None:
         certificate = get_metadata_for_serial(record, serial)  # the installed version, even if a newer one exists

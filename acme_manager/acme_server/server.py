@@ -368,8 +368,8 @@ class AcmeRevocationHandler:
         order = self.acme.orders.find_order_by_serial(serial)
         if order is None or account is None:  # without an account, the leaf's key can't be trusted
             return None
-        if await self.acme.serials.has_serial(serial):  # the leaf is a forgery with the serial of a stored certificate
-            return None
+        if await self.acme.state.serials.look_up(serial).find_records():
+            return None  # the leaf is a forgery with the serial of a stored certificate
         now = self.acme.clock.now()
         stored = StoredCertificate(certificate=_certificate_from_order(order), cert=_encode_pem(leaf))
         return LoadedVersion(

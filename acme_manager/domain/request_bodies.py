@@ -53,6 +53,18 @@ class ManualRenewalParams(RenewParams):
 
 
 @attrs.frozen(kw_only=True)
+class RevokeDeletedParams(RenewParams):
+    """The deleted certificate to revoke: its former `name`, or its `issuer` and `domain`.
+
+    - `deletion_id`: from the list of deleted certificates. Required.
+    - `reason`: an RFC 5280 revocation reason, by name or number.
+    """
+
+    deletion_id: str = ""
+    reason: str = ""
+
+
+@attrs.frozen(kw_only=True)
 class RestoreParams(RenewParams):
     """The deleted certificate to restore: its former `name`, or its `issuer` and `domain`.
 

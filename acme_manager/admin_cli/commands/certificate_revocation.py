@@ -179,21 +179,43 @@ def _wait_for_key_replacement(
 @certificate_argument
 @reason_option()
 @click.option("--earlier-versions", is_flag=True, help="Revoke only the replaced versions, and keep the certificate.")
+@click.option("--deletion-id", metavar="ID", help="Revoke only this deleted certificate, as in 'list-deleted'.")
 @confirmation_options
 @click.pass_obj
 def revoke_certificate(
-    session: Session, /, reason: str | None, earlier_versions: bool, yes: bool, **selection: Any
+    session: Session,
+    /,
+    reason: str | None,
+    earlier_versions: bool,
+    deletion_id: str | None,
+    yes: bool,
+    **selection: Any,
 ) -> None:
     """Revoke a certificate at its CA, and delete it.
 
     If the key has leaked and the service must keep running, use 'replace-key' instead. An agent with a valid token
     requests a new certificate: to prevent that, use 'acme-manager host lock-out'. To revoke a certificate that is
-    already deleted, give its ID.
+    already deleted, give its ID. If another certificate has taken that ID, add --deletion-id.
     """
+    if earlier_versions and deletion_id is not None:
+        raise InvalidInput("--earlier-versions takes no --deletion-id", "Remove one of the two options.")
     if earlier_versions and reason:
         raise InvalidInput("--earlier-versions takes no --reason", "For a leaked key, use 'replace-key'.")
     client = session.client
     reference = find_certificate(client, **selection)
+    if deletion_id is not None:
+        subject = f"the deleted certificate {reference.id} (deletion ID {deletion_id})"
+        confirm_action(session, f"Revoke {subject}", yes=yes, warning=IRREVERSIBLE)
+        body = {**reference.body, "deletion_id": deletion_id, "reason": reason or ""}
+        client.request(
+            "POST",
+            "/certificate/revoke-deleted",
+            query={"owner": reference.owner},
+            body=body,
+            timeout_seconds=ORDER_TIMEOUT_SECONDS,
+        )
+        session.print_result({"id": reference.id, "deletion_id": deletion_id}, f"Revoked {subject}.")
+        return
     if earlier_versions:
         impacts = request_impacts(session, client, "revoke_earlier", certificates=[reference.id])
         require_existing(session, impacts)

@@ -69,6 +69,7 @@ from acme_manager.domain.request_bodies import (
     PreflightResult,
     RenewParams,
     RestoreParams,
+    RevokeDeletedParams,
     parse_revocation_reason,
 )
 from acme_manager.domain.text.go_json import append_json_members
@@ -104,7 +105,7 @@ from acme_manager.services.impact.updates import analyze_finished_renewal, repor
 from acme_manager.services.orders.manual import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
-P = TypeVar("P", CertificateParams, ManualRenewalParams, RenewParams, RestoreParams)
+P = TypeVar("P", CertificateParams, ManualRenewalParams, RenewParams, RestoreParams, RevokeDeletedParams)
 check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
@@ -256,6 +257,32 @@ async def restore_certificate() -> Response:
         viewer, params.to_certificate_id(caller.username), deletion_id=params.deletion_id, new_name=params.new_name
     )
     return await _build_write_response(stored, viewer, 200)
+
+
+@routes.post("/revoke-deleted")
+@describe_route(
+    {204: Nothing},
+    body=RevokeDeletedParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
+    preview="GET /api/v1/certificates/deleted",
+)
+@runs_on_leader("certificate.revoke")
+async def revoke_deleted_certificate() -> Response:
+    """Revoke a deleted certificate.
+
+    Revokes all valid versions of one deleted certificate, which can then not be restored. A certificate that has taken
+    the ID stays valid. Requires the scope `delete`.
+    """
+    _, caller, params = await _authorize_and_read_params(RevokeDeletedParams, Scope.DELETE)
+    if not params.deletion_id:
+        raise InvalidRequest("'deletion_id' is missing: take it from the list of deleted certificates", "deletion_id")
+    revoked = await current_services().certificates.deletion.revoke_deleted(
+        params.to_certificate_id(caller.username), params.deletion_id, caller, parse_revocation_reason(params.reason)
+    )
+    current_request().set_audit_subject(revoked)
+    return Response(b"", 204)
 
 
 @routes.post("/revoke-earlier")

@@ -55,6 +55,7 @@ from acme_manager.services.activity.host_report_record import (
 from acme_manager.services.certificate_store.versions import RevocationLookup
 from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
+from acme_manager.services.state.serials import SerialIndex
 from acme_manager.util.concurrency import temporarily_append
 
 _log = structlog.get_logger(__name__)
@@ -84,9 +85,10 @@ class _CachedTotals(msgspec.Struct, kw_only=True, eq=False):
 class HostReportRegistry:
     """The hosts' reports, written by the leader and read by all nodes."""
 
-    def __init__(self, shared: SharedMap, clock: Clock, collections: CollectionRegistry) -> None:
+    def __init__(self, shared: SharedMap, clock: Clock, collections: CollectionRegistry, serials: SerialIndex) -> None:
         self._clock = clock
-        self._revoked = RevocationLookup(shared, clock)
+        self._revoked = RevocationLookup(shared, clock, serials)
+        self._serials = serials
         self._revoking_issuers: set[str] = set()
         self._shared = shared
         self.collection = collections.open(HOST_REPORTS)
@@ -382,7 +384,8 @@ class HostReportRegistry:
 
     def is_serial_revoked(self, serial: str) -> bool:
         """Return whether any issuer has revoked a serial number. Reports don't say which CA has signed a version."""
-        return self._revoked.has_revocation_entry(normalize_serial(serial), self._revoking_issuers)
+        # The result ignores the clock, so that cached totals stay correct until the entry changes.
+        return self._serials.look_up(normalize_serial(serial), self._revoking_issuers).revoked_until > 0
 
     def _is_host_down_since_renewal(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate

@@ -50,7 +50,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
     tasks = deps.tasks
     clock = context.clock
     progress = IssuanceStepPublisher()
-    reports = HostReportRegistry(ring, clock, deps.collections)
+    reports = HostReportRegistry(ring, clock, deps.collections, deps.state.serials)
     worker_runs = tasks.runs
     discovery = build_discovery_inventory(deps)
     services = ActivityServices(

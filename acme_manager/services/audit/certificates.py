@@ -6,7 +6,7 @@ The IDs of these entries are derived from the certificate, so a step that is rep
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 
@@ -114,11 +114,11 @@ class CertificateAudit:
         self._merge_or_record(entry)
         await self.log.commit()
 
-    def recover_confirmed_revocations(self, is_revoked: Callable[[str, Iterable[str]], bool]) -> None:
+    def recover_confirmed_revocations(self) -> None:
         """Log the waiting entries of certificates that are known to be revoked, for which no retry will follow.
 
         A leader may have published a revocation just before it died, or the CA's CRL may have confirmed a revocation
-        whose response was lost. `is_revoked` takes a serial number and the names of its possible issuers.
+        whose response was lost.
         """
         if not self.log.write_ahead.is_claimed:
             return
@@ -127,7 +127,7 @@ class CertificateAudit:
         for entry in tuple(revocations.values()):
             # An entry has no field for the issuer, but its ID is derived from the issuer and the serial number.
             issuers = [name for name in all_issuers if derive_entry_id(REVOKE_ACTION, name, entry.serial) == entry.id]
-            if is_revoked(entry.serial, issuers):
+            if self._deps.state.serials.look_up(entry.serial, issuers).revoked_until:
                 del revocations[entry.id]
                 self.log.adopt_entries([entry])
 

@@ -182,7 +182,7 @@ class CatalogueRowCache:
         """Update the outdated rows, and return the time at which all rows are correct."""
         self._detect_outdated_rows()
         async for serial in CooperativeIterator(self._dirty_serials.drain()):
-            for certificate in await self.state.serials.get_all(serial):
+            for certificate in await self.state.serials.look_up(serial).find_records():
                 self._dirty_keys.add(certificate.key)
         await self.health.refresh_hosts()
         now = self.clock.now()

@@ -9,7 +9,7 @@ from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
-from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
+from acme_manager.services.state.serials import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 
 NEVER_EXPIRES = 9_999_999_999_999

@@ -7,7 +7,6 @@ from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import product
 
 import attrs
 import msgspec
@@ -48,14 +47,13 @@ from acme_manager.services.certificate_store.revocation_facts import (
     REVOKED_SERIALS,
 )
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
+from acme_manager.services.state.serials import AUTHORITY_PREFIX, REVOKED_CLIENT_PREFIX, REVOKED_PREFIX, SerialIndex
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_READS = 4
-_AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
 _UNTRUSTED_PREFIX = "untrusted/"  # like REVOKED_PREFIX, for rejected chains; not kept in storage
 _LEAKED_VERSION_PREFIX = "leaked-version/"  # + serial/certificate ID; the value is the expiry; not kept in storage
 _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
@@ -64,28 +62,15 @@ _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offl
 class RevocationLookup:
     """Looks up in the shared map which versions of certificates are revoked, untrusted or have a compromised key."""
 
-    def __init__(self, shared: SharedMap, clock: Clock) -> None:
+    def __init__(self, shared: SharedMap, clock: Clock, serial_index: SerialIndex) -> None:
         self._shared = shared
         self._clock = clock
+        self._serial_index = serial_index
 
-    def is_revoked(self, serial: str, issuers: Iterable[str]) -> bool:
-        """Return whether an unexpired certificate from one of these issuers was revoked."""
-        now = to_unix_milliseconds(self._clock.now())
-        return any(expires_at > now for expires_at in self._iter_expiry_times(serial, issuers))
-
-    def has_revocation_entry(self, serial: str, issuers: Iterable[str]) -> bool:
-        """Return whether a revocation is still recorded, even if the certificate has expired.
-
-        The result doesn't depend on the clock, so a cache stays correct until `watch_changes` reports the serial.
-        """
-        return any(self._iter_expiry_times(serial, issuers))
-
-    def _iter_expiry_times(self, serial: str, issuers: Iterable[str]) -> Iterator[int]:
-        """Yield the expiry time in each revocation entry for a serial number, in Unix milliseconds."""
-        for prefix, issuer in product((REVOKED_PREFIX, REVOKED_CLIENT_PREFIX), issuers):
-            entry = self._shared.get(f"{prefix}{serial}/{issuer}")
-            if entry:
-                yield int(entry)
+    def is_revoked(self, serial: str, issuers: Iterable[str] | None = None, authority: str | None = None) -> bool:
+        """Return whether `SerialIndex.look_up` finds the revocation of a version that has not expired."""
+        status = self._serial_index.look_up(serial, issuers, authority)
+        return status.revoked_until > to_unix_milliseconds(self._clock.now())
 
     def is_untrusted(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether clients reject the chain of a certificate, for example because its root is retired."""
@@ -124,7 +109,7 @@ class RevokedSerials(RevocationLookup):
     """
 
     def __init__(self, deps: NodeDeps) -> None:
-        super().__init__(deps.ring, deps.clock)
+        super().__init__(deps.ring, deps.clock, deps.state.serials)
         self._serials = deps.collections.open(REVOKED_SERIALS)
         self._client_serials = deps.collections.open(REVOKED_CLIENT_SERIALS)
         self._compromised_keys = deps.collections.open(COMPROMISED_KEYS)
@@ -147,18 +132,11 @@ class RevokedSerials(RevocationLookup):
         serials = self._client_serials if stored.certificate.acme_account else self._serials
         serials.put(f"{cert_info.serial}/{stored.certificate.actual_issuer}", to_unix_milliseconds(cert_info.not_after))
         authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
-        self._shared.put(
-            f"{_AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode()
-        )
+        self._shared.put(f"{AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode())
 
     def record_serial(self, serial: str, issuer: str, until: datetime) -> None:
         """Publish to all nodes that a CA's CRL lists a serial number."""
         self._serials.put(f"{serial}/{issuer}", to_unix_milliseconds(until))
-
-    def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
-        """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""
-        recorded_authority = self._shared.get(f"{_AUTHORITY_PREFIX}{serial}/{issuer}")
-        return not recorded_authority or recorded_authority == authority.encode()
 
     def reject_leaked_key(self, csr: str) -> None:
         """Raise InvalidRequest if the version check refuses a CSR's key, before a request is queued or approved."""
@@ -223,8 +201,8 @@ class RevokedSerials(RevocationLookup):
         for key, until in entries:
             if int(until) <= now:
                 self._shared.remove(key)
-        for key, _ in list(self._shared.items(_AUTHORITY_PREFIX)):
-            serial_and_issuer = key.removeprefix(_AUTHORITY_PREFIX)
+        for key, _ in list(self._shared.items(AUTHORITY_PREFIX)):
+            serial_and_issuer = key.removeprefix(AUTHORITY_PREFIX)
             if not any(
                 self._shared.get(prefix + serial_and_issuer) for prefix in (REVOKED_PREFIX, REVOKED_CLIENT_PREFIX)
             ):

@@ -111,17 +111,6 @@ class CertificateReader:
         """Return True if the private key was reported as compromised, or was pasted into a request."""
         return self._state.is_key_disclosed(certificate)
 
-    def was_revoked(self, serial: str) -> bool:
-        """Return whether a certificate that would still be valid was revoked here, whatever became of its record."""
-        return self._revoked.is_revoked(serial, self._deps.state.revoking_issuers)
-
-    def was_revoked_by_authority(self, authority: str, serial: str) -> bool:
-        """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
-        names = self._deps.state.revoking_issuers
-        return self._revoked.is_revoked(
-            serial, [name for name in names if self._revoked.may_be_signed_by(serial, name, authority)]
-        )
-
     def validate_csr_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR that older nodes can't read, or whose key was revoked as compromised."""
         if csr and has_wrong_version(parse_csr(csr).der) and self._deps.ring.get_data_format() < formats.ANY_CSR:

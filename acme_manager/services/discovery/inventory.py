@@ -417,7 +417,7 @@ class DiscoveryInventory:
         names = observations[0].names.split(",")
         matches = (
             managed
-            for managed in self.deps.state.serials.find_prepared(first.serial)
+            for managed in self.deps.state.serials.look_up(first.serial).records
             if not _get_certificate_names(managed).isdisjoint(names)
         )
         issued = next(matches, None)

@@ -23,12 +23,12 @@ class RecheckScheduler:
 
     async def schedule_rechecks(self, now: int) -> None:
         """As the leader, make the newly affected endpoints due at a Unix time. Raises NotLeader, NoQuorum."""
-        issuers = self._deps.state.revoking_issuers.union(self._deps.issuers.names())
+        issuers = self._deps.state.serials.revoking_issuers.union(self._deps.issuers.names())
         affected_keys = {
             status.endpoint.key
             async for status in CooperativeIterator(self._registry.iter_all_statuses())
             for served in status.state.certificates
-            if self._revoked.is_revoked(served.serial, issuers) or self._revoked.is_untrusted(served.serial, issuers)
+            if self._revoked.is_revoked(served.serial) or self._revoked.is_untrusted(served.serial, issuers)
         }
         async for key in CooperativeIterator(affected_keys - self._scheduled_keys):
             state = self._registry.states.get(key)

@@ -132,7 +132,8 @@ class EndpointCheckRecorder:
             verdict = await compute_in_thread(trust.validate, chain, names, now)
         managed = await self._find_managed_certificate(endpoint.owner, chain[0])
         issuers = {managed.issuer, managed.actual_issuer, managed.next_issuer} if managed else set()
-        is_revoked = self._is_revoked(pem, fields["serial"], issuers)
+        authority = compute_ari_certificate_id(pem).partition(".")[0]
+        is_revoked = self._revoked.is_revoked(fields["serial"], authority=authority)
         if managed is None and (is_revoked or verdict.describe_defects({DefectKind.REVOKED})):
             managed = await self._find_replacement(endpoint, chain[0])
         served = ServedChain(
@@ -166,20 +167,10 @@ class EndpointCheckRecorder:
             return True  # the key may be recorded as leaked only once its replacement is stored
         return self._revoked.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(pem)))
 
-    def _is_revoked(self, pem: str, serial: str, record_issuers: set[str]) -> bool:
-        """Return True if this server has revoked a certificate, even if the record or the issuer is deleted."""
-        authority = compute_ari_certificate_id(pem).partition(".")[0]
-        signers = {
-            name
-            for name in self._deps.state.revoking_issuers
-            if self._revoked.may_be_signed_by(serial, name, authority)
-        }
-        return self._revoked.is_revoked(serial, record_issuers | signers)
-
     async def _find_managed_certificate(self, owner: str, leaf: x509.Certificate) -> Certificate | None:
         """Return the owner's record of a certificate. An endpoint never affects or reveals another owner's record."""
         serial = f"{leaf.serial_number:x}"
-        for record in await self._deps.state.serials.get_all(serial):
+        for record in await self._deps.state.serials.look_up(serial).find_records():
             if has_current_serial(record, serial) and record.leaf_sha256:
                 is_match = record.leaf_sha256 == leaf.fingerprint(SHA256()).hex()
             else:

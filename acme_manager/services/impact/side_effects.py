@@ -145,8 +145,8 @@ def _describe_deleted(group: Sequence[Certificate], deleted: Mapping[str, Sequen
     listing = _list_related(group, deleted)
     if listing:
         yield (
-            f"Deleted certificates that had the same ID are revoked too, and can then not be restored: {listing}. To "
-            "keep such a certificate, first restore it under a new name."
+            f"Deleted certificates had the same ID: {listing}. These stay valid, except that a revocation for "
+            "keyCompromise includes each with the same key, or with the same issuer and no other names."
         )
 
 

@@ -291,8 +291,7 @@ class PrivateCaService:
             return stored.certificate
         digits = f"{serial:x}"
         await self._take_over.wait_until_loaded()
-        managed = self._deps.state.certificates.iter_records_cooperatively()
-        ids = [record.id async for record in managed if digits in f"{record.serial} {record.others}".lower()]
+        ids = [record.id for record in await self._deps.state.serials.look_up(digits).find_records()]
         for version in await self._revocations.find_by_serial(digits, ids):
             certificate = next(iter_certificates_in_text(version.stored.cert), None) if version.stored else None
             if certificate is not None and published.issuer_of(certificate) is not None:

@@ -24,7 +24,7 @@ from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _MAX_CONCURRENT_READS = 4
 _CRL_TIME_RESOLUTION = timedelta(seconds=1)
@@ -81,11 +81,10 @@ class RecoveredRevocationHandler:
         revoked_at = {f"{number:x}": time for number, time in revocation_times.items()}
         ids = await self.revocations.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates
         unknown_serials = set(revoked_at)
-        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
-            serials = list_current_and_previous_serials(certificate)
-            if not revoked_at.keys().isdisjoint(serials):
+        async for serial in CooperativeIterator(revoked_at):
+            for certificate in await self.deps.state.serials.look_up(serial).find_records():
                 ids.add(certificate.id)
-                unknown_serials.difference_update(serials)
+                unknown_serials.discard(serial)
         held = list[Certificate]()
 
         async def apply_revocations(id: CertificateId) -> None:

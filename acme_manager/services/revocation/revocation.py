@@ -129,7 +129,7 @@ class RevocationService:
 
     async def run_once(self) -> Mapping[str, int]:
         """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
-        self.revoker.audit.recover_confirmed_revocations(self.revoker.revoked.has_revocation_entry)
+        self.revoker.audit.recover_confirmed_revocations()
         self.revoker.revoked.remove_expired_entries()
         self.revoker.audit.report_unconfirmed_revocations()
         return await self.unrevoked.run_once()

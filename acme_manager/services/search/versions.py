@@ -110,12 +110,12 @@ class VersionSearch:
         revoked = self._revocations.versions.revoked
         matches = {}
         for serial in serials:
-            for record in filter(access.covers, await self._deps.state.serials.get_all(serial)):
+            for record in filter(access.covers, await self._deps.state.serials.look_up(serial).find_records()):
                 matches[record.key, serial] = VersionMatch(
                     record=record,
                     serial=serial,
                     expires_at=parse_timestamp(get_metadata_for_serial(record, serial).expires),
-                    is_revoked=revoked.is_revoked(serial, self._deps.state.revoking_issuers),
+                    is_revoked=revoked.is_revoked(serial),
                 )
         # After a restart of all nodes, only the history shows that a listed version was revoked.
         with coverage.limit_storage_step("Revocations"):

@@ -36,7 +36,6 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.confusables import ConfusableNameIndex
 from acme_manager.domain.certificates.disclosure import KeyDisclosure
-from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import (
@@ -51,10 +50,9 @@ from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.errors import StillStarting
 from acme_manager.ports.cluster import Cluster, SharedMap
 from acme_manager.services.state.loading import CertificateLoadProgress
-from acme_manager.services.state.revoking_issuers import collect_revoking_issuers
+from acme_manager.services.state.serials import SerialIndex
 from acme_manager.services.state.tables import (
     CertificateAccessIndex,
-    LazyCertificateIndex,
     ReplicatedTable,
     SharedMapRecords,
     unavailable_as_outcome_unknown,
@@ -92,8 +90,7 @@ class ClusterState:
         )
         self.certificates = ReplicatedTable(certificate_entries)
         self.access_index = CertificateAccessIndex(self.certificates)
-        self.serials = LazyCertificateIndex(self.certificates, list_current_and_previous_serials)
-        self.revoking_issuers: set[str] = set()  # includes deleted issuers
+        self.serials = SerialIndex(shared, self.certificates)
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
         self.tokens = _make_json_replicated_table(
@@ -130,7 +127,7 @@ class ClusterState:
             self.operations.subscribed(),
             self.disclosures.subscribed(),
             self.teams.subscribed(),
-            collect_revoking_issuers(self._shared, self.revoking_issuers),
+            self.serials.subscribed(),
             self._shared.watch(_COMPLETE_KEY, lambda _key, value: self._complete.set() if value else None),
         ):
             yield

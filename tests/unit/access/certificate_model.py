@@ -193,3 +193,9 @@ class CertificateModel:
             assert record.get("uid") == certificate.uid
             valid_serials = {version["serial"] for version in record["versions"] if version["valid"]}
             assert valid_serials == set(certificate.serials), f"the versions of {certificate}"
+        if self.current:
+            certificate = self.rng.choice(list(self.current.values()))
+            [other_zone] = set(ZONES) - {certificate.zone}
+            entries = str(await self.send(certificate, "GET", "/audit"))
+            disclosed = [text for text in (other_zone, *self.serials_by_zone[other_zone]) if text in entries]
+            assert not disclosed, f"the audit log for {certificate}"

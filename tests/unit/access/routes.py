@@ -109,6 +109,13 @@ CERTIFICATE_API = (
     Route(
         "POST /api/v1/certificate/cancel-order", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_running_order
     ),
+    Route(
+        "POST /api/v1/certificate/revoke-deleted",
+        WRITERS,
+        query=SHOP,
+        json={**CERTIFICATE, "deletion_id": "{deletion_id}"},
+        given=scene.given_deletion,
+    ),
     Route("POST /api/v1/certificate/revoke-earlier", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_renewal),
     Route(
         "POST /api/v1/certificate/dismiss", WRITERS, query=SHOP, json=FAILED_REQUEST, given=scene.given_failed_request

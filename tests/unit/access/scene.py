@@ -46,6 +46,7 @@ from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.certificate_store.archive import compute_deletion_id
 from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.web.access.viewer import SESSION_COOKIE
@@ -340,6 +341,7 @@ async def given_renewal(scene: Scene) -> None:
 
 
 async def given_deletion(scene: Scene) -> None:
+    scene.values["deletion_id"] = compute_deletion_id(scene.certificate)
     await scene.services.certificates.deletion.delete(scene.certificate.id, revoke=False)
 
 

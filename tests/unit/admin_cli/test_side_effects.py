@@ -7,6 +7,7 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, read_private_key
 from acme_manager.domain.request_bodies import OperationParams
+from acme_manager.services.certificate_store.archive import compute_deletion_id
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params
@@ -46,6 +47,19 @@ async def test_revocation_previews_name_the_other_certificates_that_the_caller_m
             assert "shop/mx (deletion ID" in preview
         assert "same key: shop/mx" in await cli.text("certificate revoke alice/twin --dry-run")
         assert "twin" not in await cli.text("certificate revoke shop/mx --dry-run", SHOP)
+
+
+async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_id():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        deleted = await cli.scene.services.certificates.actions.get(MX)
+        await cli.run("certificate delete shop/mx --yes")
+        await cli.run(REQUEST)
+        command = f"certificate revoke shop/mx --deletion-id {compute_deletion_id(deleted.certificate)}"
+        await cli.run(f"{command} --dry-run")
+        assert not cli.scene.world.ca.revoked
+        await cli.run(f"{command} --yes")
+        assert [cert for cert, _ in cli.scene.world.ca.revoked] == [deleted.cert]
 
 
 async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():

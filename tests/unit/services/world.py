@@ -145,7 +145,7 @@ def make_partial_deps(
 def make_host_registry(cluster: SingleNode, clock: Clock) -> HostReportRegistry:
     """Return a node's registry of host reports, on empty storage."""
     deps = make_partial_deps(MemoryStorage(clock), cluster, clock, settings_with(CommonConfig()))
-    return HostReportRegistry(cluster, clock, deps.collections)
+    return HostReportRegistry(cluster, clock, deps.collections, deps.state.serials)
 
 
 def make_catalogue_deps(

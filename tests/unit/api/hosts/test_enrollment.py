@@ -7,6 +7,7 @@ from typing import Any
 
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_from_json
@@ -212,6 +213,22 @@ async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> 
             assert await list_visible_domains(api, enrollment["token"]) == reached
             await api.services.access.host_token_binder.bind_legacy_tokens()
             assert await list_visible_domains(api, enrollment["token"]) == reached
+
+
+async def test_host_and_install_command_apply_to_a_replacement_from_the_same_issuer_only() -> None:
+    async with open_api() as api:
+        first = await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        _, enrollment = await join(api, await create_enrollment_code(api))
+        code = await create_enrollment_code(api)
+        await api.world.removal.delete(first.certificate.id, revoke=True)
+        api.world.state.publish_certificate(replace(first.certificate, uid="another", issuer="private"))
+        assert (await join(api, code, "web-2"))[0] == 409
+        assert await list_visible_domains(api, enrollment["token"]) == set()
+        api.world.state.unpublish_certificate(first.certificate.key)
+        await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        assert (await join(api, code, "web-2"))[1]["token"]
+        await edit(api, "other.example", name="shop")
+        assert await list_visible_domains(api, enrollment["token"]) == {"other.example"}
 
 
 async def test_previous_release_token_follows_its_original_certificates() -> None:

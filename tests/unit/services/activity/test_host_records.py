@@ -33,7 +33,7 @@ class Nodes:
 
     def start(self) -> HostChanges:
         base = make_partial_deps(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
-        reports = HostReportRegistry(base.ring, self.clock, base.collections)
+        reports = HostReportRegistry(base.ring, self.clock, base.collections, base.state.serials)
         self.stack.enter_context(reports.subscribed())
         return HostChanges(reports=reports, on_host_removed=lambda *_: None)
 

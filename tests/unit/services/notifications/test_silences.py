@@ -104,6 +104,16 @@ async def test_random_sequences_agree_with_the_model(seed: int, monkeypatch: pyt
             assert set(filter(model.needs_notification, site.headers)) <= notified
 
 
+async def test_recreated_certificate_inherits_no_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_site(monkeypatch) as site:
+        await site.set_level(OWNERS[0], "www.shop.test", CRITICAL)
+        await site.silence("shop.test", ADMINISTRATORS)
+        assert (ADMINISTRATORS, "shop.test") not in await site.dispatch(minutes=5)
+        await site.api.world.removal.delete(site.api.world.state.certificates.records()[0].id, revoke=False)
+        await site.set_level(OWNERS[0], "www.shop.test", CRITICAL)
+        assert (ADMINISTRATORS, "shop.test") in await site.dispatch(minutes=5)
+
+
 async def test_silence_of_a_host_group_covers_each_host_until_another_host_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -170,8 +170,8 @@ async def test_nothing_is_issued_after(event):
         assert all(queued.error for queued in api.services.certificates.queued_requests.list_all())
 
 
-@pytest.mark.parametrize("edited_meanwhile", [False, True])
-async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(edited_meanwhile):
+@pytest.mark.parametrize("meanwhile", ["renewed", "edited", "recreated"])
+async def test_edit_is_applied_after_approval_unless_it_would_undo_another_change(meanwhile):
     async with member() as site:
         api, shop = site.api, site.browser
         await api.services.access.teams.save_team("pay", PROTECTING)
@@ -183,10 +183,14 @@ async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(
         )
         assert (await shop.submit(edit, san=NAME)).goes_to == "approvals?said=approval-queued"
         await api.services.certificates.actions.renew(api.world.state.certificates.records()[0].id, "due")
-        if edited_meanwhile:
+        if meanwhile == "recreated":
+            await api.world.removal.delete(api.world.state.certificates.records()[0].id, revoke=False)
+            await shop.submit(form, issuer="test", domain="shop.example")
+            await api.settle()
+        if meanwhile == "edited":
             await shop.submit(edit, labels="env=prod")
         await approve_all(api)
-        assert (NAME in issued_names(api)) != edited_meanwhile
+        assert (NAME in issued_names(api)) == (meanwhile == "renewed")
 
 
 async def test_queued_request_survives_a_restart():
