@@ -38,7 +38,7 @@ from acme_manager.util.concurrency import PeriodicYielder
 routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
 
 _MAX_DECLARATIONS_PER_LIST = 5000
-_LISTS_FOR_TOKENS = frozenset({"certificates", "endpoints"})
+_LISTS_FOR_TOKENS = frozenset({"certificates", "endpoints", "deleted_certificates", "deleted_endpoints"})
 
 
 @attrs.frozen(kw_only=True)
@@ -84,7 +84,11 @@ class CertificateDeclaration(CertificateParams):
 
 @attrs.frozen(kw_only=True)
 class DeclarationsParams:
-    """The body of POST `/api/v1/declarations/check`. Each token needs `username` and `token_name`."""
+    """The body of POST `/api/v1/declarations/check`. Each token needs `username` and `token_name`.
+
+    `deleted_certificates` and `deleted_endpoints` are the IDs that the same plan deletes. Each ID frees a place in its
+    owner's quota, if the object exists and the caller's restrictions cover the object.
+    """
 
     dns_credentials: tuple[DnsCredentialsDeclaration, ...] = ()
     issuers: tuple[IssuerDeclaration, ...] = ()
@@ -92,6 +96,8 @@ class DeclarationsParams:
     tokens: tuple[TokenDeclaration, ...] = ()
     certificates: tuple[CertificateDeclaration, ...] = ()
     endpoints: tuple[EndpointParams, ...] = ()
+    deleted_certificates: tuple[str, ...] = ()
+    deleted_endpoints: tuple[str, ...] = ()
 
 
 class DeclarationErrorResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +115,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `replaces`: the existing certificate would be reissued, or the existing token would need a new secret.
     - `moved_from`: the ID from which the object has yet to be renamed. The other fields then describe that object.
     - `required_secrets`: the secret fields without which an issuer or DNS credentials can't be saved.
+    - `required_deletions`: the planned deletions that have to come first, because the owner's quota is full.
     - `warnings`: signs of a mistake that the server would accept, such as a new owner without a team.
     """
 
@@ -118,6 +125,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     replaces: bool
     moved_from: str
     required_secrets: list[str]
+    required_deletions: list[str]
     warnings: list[str]
     errors: list[DeclarationErrorResponse]
 
@@ -176,9 +184,12 @@ async def check_declarations() -> Response:
         await _check_team_inheritance(team, result)
     tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])
     certificates = await checker.check_certificates(
-        (declared.owner, declared, declared.moved_from) for declared in params.certificates
+        [(declared.owner, declared, declared.moved_from) for declared in params.certificates],
+        params.deleted_certificates,
     )
-    endpoints = await check_endpoint_declarations(services.endpoints, checker, params.endpoints)
+    endpoints = await check_endpoint_declarations(
+        services.endpoints, checker, params.endpoints, params.deleted_endpoints
+    )
     return json_response(
         DeclarationsCheckResponse(
             cluster_id=await checker.read_cluster_id(),
@@ -240,6 +251,7 @@ async def _check_secrets_and_build_results(
                 replaces=result.replaces,
                 moved_from=result.moved_from,
                 required_secrets=result.required_secrets,
+                required_deletions=result.required_deletions,
                 warnings=result.warnings,
                 errors=errors,
             )

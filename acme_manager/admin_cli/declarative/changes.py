@@ -28,6 +28,7 @@ class Change(NamedTuple):
     note: str = ""
     impact: JsonObject | None = None  # the server's analysis, for a change that takes something away
     required_secrets: Sequence[str] = ()  # the fields that `--secret-dir` must have
+    required_deletions: Sequence[str] = ()  # the resources of this kind that have to free their quota first
 
     @property
     def creates_secret(self) -> bool:

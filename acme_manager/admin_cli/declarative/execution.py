@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
+from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency
@@ -40,7 +41,7 @@ class PlanExecutor:
 
     A failed change doesn't stop the changes that don't depend on it. The order is: DNS credentials; issuers; teams,
     whose limits must apply first; renames; certificates; tokens, whose secrets must not wait in memory for slow orders;
-    endpoints; deletions.
+    endpoints; deletions. A deletion comes earlier only if another change needs its place in a quota.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class PlanExecutor:
         self._failed_teams: set[str] = set()
         self._failed_renames: set[tuple[str, str]] = set()  # by kind and new name
         self._version_after_rename: dict[str, str] = {}  # by the certificate's new name
+        self._deletions: dict[tuple[str, str], Change] = {}  # not yet tried, by kind and name
         self._has_failures = False
         self._has_lost_access = False
 
@@ -63,19 +65,44 @@ class PlanExecutor:
         def select(kind: Kind) -> list[Change]:
             return [change for change in changes if change.kind is kind and change.action not in {"rename", "delete"}]
 
-        deletions = [change for change in changes if change.action == "delete"]
+        self._deletions = {(change.kind.noun, change.name): change for change in changes if change.action == "delete"}
         self._apply_in_order(sort_by_dependency([change for change in changes if change.action != "delete"]))
         self._apply_in_order(select(TEAM))
         self._apply_in_order([change for change in changes if change.action == "rename"])
-        self._apply_concurrently(select(CERTIFICATE))
+        self._apply_concurrently([change for change in select(CERTIFICATE) if not change.required_deletions])
+        self._apply_in_order([change for change in select(CERTIFICATE) if change.required_deletions])
         self._apply_in_order(select(TOKEN))
         self._apply_in_order(select(ENDPOINT))
+        deletions = list(self._deletions.values())
         self._apply_in_order([change for change in deletions if change.kind.has_owner])
         self._apply_in_order(sort_by_dependency(deletions)[::-1])
 
     def _apply_in_order(self, changes: Sequence[Change]) -> None:
         for change in changes:
-            self._record(self._try_change(self._session.client, change))
+            if change.required_deletions:
+                self._apply_swap(self._session.client, change)
+            else:
+                self._record(self._try_change(self._session.client, change))
+
+    def _apply_swap(self, client: ApiClient, change: Change) -> None:
+        """Apply a change after the deletions that it requires, and undo these deletions unless the change succeeds."""
+        deleted: list[Outcome] = []
+        try:
+            for name in change.required_deletions:
+                outcome = self._try_change(client, self._deletions.pop((change.kind.noun, name)))
+                if outcome.status != "applied":
+                    self._record(outcome)
+                    outcome = Outcome(change, "skipped", f"the quota is full, because {name} was not deleted")
+                    break
+                deleted.append(outcome)
+            else:
+                outcome = self._try_change(client, change)
+            self._record(outcome)
+            if outcome.status != "applied":
+                deleted = [_undo_deletion(client, deletion.change) for deletion in deleted]
+        finally:  # also after Ctrl-C
+            for deletion in deleted:
+                self._record(deletion)
 
     def _apply_concurrently(self, changes: Sequence[Change]) -> None:
         """Apply changes in threads. These are daemons, so that Ctrl-C doesn't wait for the orders in progress."""
@@ -159,6 +186,20 @@ class PlanExecutor:
         else:
             _change_certificate(client, change, self._version_after_rename.get(change.name, ""))
         return Outcome(change, "applied")
+
+
+def _undo_deletion(client: ApiClient, deletion: Change) -> Outcome:
+    """Restore a certificate or an endpoint, and return the final outcome of its deletion."""
+    try:
+        if deletion.kind is ENDPOINT:
+            _change_endpoint(client, deletion._replace(action="create"))
+        else:
+            reference = CertificateRef.from_json(dict(deletion.settings))
+            client.request("POST", "/certificate/restore", query={"owner": reference.owner}, body=reference.body)
+    except CliError as error:
+        print_note(f"Warning: {deletion.name} was deleted, and can't be restored: {error.message}", "yellow")
+        return Outcome(deletion, "applied")
+    return Outcome(deletion, "skipped", "it was restored, because its replacement was not applied")
 
 
 def _describe_failure(change: Change, error: CliError) -> str:

@@ -6,6 +6,7 @@ The server compares and validates the declarations, so its rules for names and l
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from http import HTTPStatus
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
@@ -15,7 +16,7 @@ from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSU
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.pruning import plan_deletions
 from acme_manager.admin_cli.declarative.restorable import add_restore_notes
-from acme_manager.admin_cli.declarative.server_check import CheckedDeclaration, check_declarations
+from acme_manager.admin_cli.declarative.server_check import CheckedDeclaration, CheckResults, check_declarations
 from acme_manager.admin_cli.declarative.server_settings import fill_omitted_issuer_keys
 from acme_manager.admin_cli.declarative.server_state import (
     ExistingResource,
@@ -25,7 +26,7 @@ from acme_manager.admin_cli.declarative.server_state import (
     omit_defaults,
 )
 from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds, require_accessible_sections
-from acme_manager.admin_cli.errors import CliError
+from acme_manager.admin_cli.errors import ApiError, CliError
 
 
 def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
@@ -46,6 +47,9 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
         request.owners, existing, {declaration.settings.get("owner", "") for declaration in declarations}
     )
     results = check_declarations(client, declarations)
+    undeclared = list(_find_undeclared(request, existing, results.checked))
+    if request.prune:
+        results = _check_again_with_deletions(client, results, undeclared)
     mistakes = [mistake for checked in results.checked for mistake in checked.list_mistakes()]
     mistakes += _find_owners_outside_limit(request, results.checked)
     mistakes += _find_duplicates(results.checked)
@@ -53,21 +57,15 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
         raise InvalidFile(mistakes)
 
     changes: list[Change] = []
-    undeclared: list[tuple[Kind, ExistingResource]] = []
     for kind in KINDS:
         if kind.section not in request.sections or kind.section not in existing:
             continue
-        unclaimed = {resource.name: resource for resource in existing[kind.section].described}
+        existing_by_name = {resource.name: resource for resource in existing[kind.section].described}
         for checked in results.checked:
             if checked.declaration.kind is kind:
-                changes += (_add_required_secrets(change, checked) for change in _plan_declaration(checked, unclaimed))
-                unclaimed.pop(_get_name(checked), None)
-                unclaimed.pop(_get_pending_source(checked), None)
-        undeclared += [
-            (kind, resource)
-            for resource in unclaimed.values()
-            if request.includes_owner(resource.settings.get("owner", ""))
-        ]
+                changes += (
+                    _add_requirements(change, checked) for change in _plan_declaration(checked, existing_by_name)
+                )
     if request.prune:
         tokens = existing.get(TOKEN.section, ExistingResources((), ()))
         changes += plan_deletions(undeclared, tokens, declarations, client.context.token)
@@ -75,6 +73,45 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     left = [(kind, resource.name) for kind, resource in undeclared if (kind.noun, resource.name) not in deleted]
     changes = add_restore_notes(client, changes)
     return Plan(add_impacts(client, changes), left, results.cluster_id)
+
+
+def _find_undeclared(
+    request: PlanRequest, existing: Mapping[str, ExistingResources], declarations: Sequence[CheckedDeclaration]
+) -> Iterator[tuple[Kind, ExistingResource]]:
+    """Yield the resources of the plan's sections and owners that no file declares or renames."""
+    claimed = {
+        (checked.declaration.kind.section, name)
+        for checked in declarations
+        for name in (_get_name(checked), _get_pending_source(checked))
+    }
+    for kind in KINDS:
+        if kind.section not in request.sections or kind.section not in existing:
+            continue
+        for name, resource in {resource.name: resource for resource in existing[kind.section].described}.items():
+            if (kind.section, name) not in claimed and request.includes_owner(resource.settings.get("owner", "")):
+                yield kind, resource
+
+
+def _check_again_with_deletions(
+    client: ApiClient, results: CheckResults, pruned: Sequence[tuple[Kind, ExistingResource]]
+) -> CheckResults:
+    """Let refused declarations use the quota that the plan frees. Only the first check shows what is pruned."""
+    refused = {
+        (declaration.kind.section, declaration.settings["owner"])
+        for declaration, result in results.checked
+        if result["errors"] and declaration.kind in (CERTIFICATE, ENDPOINT)
+    }
+    deletions = [
+        (kind, resource.name) for kind, resource in pruned if (kind.section, resource.settings.get("owner")) in refused
+    ]
+    if not deletions:
+        return results
+    try:
+        return check_declarations(client, [checked.declaration for checked in results.checked], deletions)
+    except ApiError as error:
+        if error.status != HTTPStatus.BAD_REQUEST:
+            raise
+        return results  # an older server doesn't count deletions
 
 
 def _get_name(checked: CheckedDeclaration) -> str:
@@ -168,7 +205,11 @@ def _plan_declaration(
     yield Change("replace", kind, name, declaration.settings, changed_keys, existing, note)
 
 
-def _add_required_secrets(change: Change, checked: CheckedDeclaration) -> Change:
+def _add_requirements(change: Change, checked: CheckedDeclaration) -> Change:
+    deletions = checked.result.get("required_deletions")
+    if deletions and change.action in {"create", "rename"}:
+        note = f"first deletes {', '.join(deletions)}, because the quota is full"
+        return change._replace(required_deletions=deletions, note="; ".join(filter(None, [change.note, note])))
     fields = checked.result.get("required_secrets")
     return change._replace(required_secrets=fields, note=f"needs {', '.join(fields)}") if fields else change
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
-from acme_manager.admin_cli.declarative.model import KINDS, MOVED_FROM, TEAM
+from acme_manager.admin_cli.declarative.model import KINDS, MOVED_FROM, TEAM, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.server_state import build_request_body, omit_defaults
 from acme_manager.admin_cli.errors import ApiError
@@ -20,6 +20,7 @@ from acme_manager.admin_cli.errors import ApiError
 MAX_RESOURCE_BYTES = 500 * 1024
 _MAX_BATCH_BYTES = 256 * 1024
 _MAX_BATCH_DECLARATIONS = 2000
+_MAX_BATCH_DELETIONS = 1000
 
 
 class CheckedDeclaration(NamedTuple):
@@ -40,25 +41,43 @@ class CheckResults(NamedTuple):
     cluster_id: str
 
 
-def check_declarations(client: ApiClient, declarations: Sequence[Declaration]) -> CheckResults:
-    """Return the server's result for each declaration. Raises InvalidFile for a declaration that can't be sent."""
+def check_declarations(
+    client: ApiClient, declarations: Sequence[Declaration], deletions: Sequence[tuple[Kind, str]] = ()
+) -> CheckResults:
+    """Return the server's result for each declaration. Raises InvalidFile for a declaration that can't be sent.
+
+    `deletions` are the kinds and IDs of the certificates and endpoints whose quota the declarations may use.
+    """
     too_large = [declaration for declaration in declarations if _count_bytes(declaration) > MAX_RESOURCE_BYTES]
     if too_large:
         raise InvalidFile(map(_describe_size_mistake, too_large))
     result_by_identity: dict[int, JsonObject] = {}
     cluster_id = ""
+    unused_deletions = [(kind.section, name) for kind, name in deletions]
     shared = [declaration for declaration in declarations if not declaration.kind.has_owner]
     for owned in _split_into_batches([declaration for declaration in declarations if declaration.kind.has_owner]):
         batch = [*shared, *owned]  # any team or certificate can refer to a new issuer
         sent = {kind.section: [declaration for declaration in batch if declaration.kind is kind] for kind in KINDS}
         sent = {section: members for section, members in sent.items() if members}  # older servers know fewer sections
-        response = _send_check_request(client, sent)
+        response = _send_check_request(client, sent, _select_deletions(unused_deletions, owned))
         cluster_id = response.get("cluster_id", "")
         for section, sent_declarations in sent.items():
             for declaration, result in zip(sent_declarations, response[section], strict=True):
                 result_by_identity.setdefault(id(declaration), result)
+                for name in result.get("required_deletions", ()):
+                    unused_deletions.remove((section, name))
     checked = [CheckedDeclaration(declaration, result_by_identity[id(declaration)]) for declaration in declarations]
     return CheckResults(checked, cluster_id)
+
+
+def _select_deletions(deletions: Sequence[tuple[str, str]], batch: Sequence[Declaration]) -> JsonObject:
+    """Return the request fields for the deletions, given by section and ID, that belong to the owners of a batch."""
+    owners = {declaration.settings["owner"] for declaration in batch}
+    relevant = [(section, name) for section, name in deletions if name.partition("/")[0] in owners]
+    fields: dict[str, list[str]] = {}
+    for section, name in relevant[:_MAX_BATCH_DELETIONS]:
+        fields.setdefault(f"deleted_{section}", []).append(name)
+    return fields
 
 
 def _build_body(declaration: Declaration) -> JsonObject:
@@ -112,11 +131,11 @@ def _order_by_owner(declaration: Declaration) -> tuple[str, bool]:
     return declaration.settings["owner"].casefold(), declaration.kind is not TEAM
 
 
-def _send_check_request(client: ApiClient, sent: dict[str, list[Declaration]]) -> JsonObject:
+def _send_check_request(client: ApiClient, sent: dict[str, list[Declaration]], deletions: JsonObject) -> JsonObject:
     """Return the server's response. Raises InvalidFile if the server refuses a value as soon as it reads the body."""
     body = {section: list(map(_build_body, declarations)) for section, declarations in sent.items()}
     try:
-        response: JsonObject = client.post("/declarations/check", body)
+        response: JsonObject = client.post("/declarations/check", {**body, **deletions})
     except ApiError as error:
         if error.status == HTTPStatus.UNAUTHORIZED and "X-API-Key" in error.message and not client.is_admin:
             error.advice = "This server accepts only an admin API key for 'diff' and 'apply'. Upgrade the server."

@@ -48,7 +48,7 @@ class CertificateAuthorizer:
     """The rules for who may hold which names. Any node can check them; only the leader knows the orders in progress.
 
     `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA. In a dry run,
-    `declared_teams` take the place of the stored teams.
+    `declared_teams` take the place of the stored teams, and `planned_removals` don't count towards quotas.
     """
 
     deps: NodeDeps
@@ -56,6 +56,7 @@ class CertificateAuthorizer:
     open_order_keys: Callable[[], Iterable[str]]
     get_reached_deletion_limit: Callable[[str], int | None]  # by owner
     declared_teams: Mapping[str, Team] = attrs.field(factory=dict)
+    planned_removals: Counter[str] = attrs.field(factory=Counter, init=False)  # numbers of certificates, by owner
     _reservations: dict[str, Counter[str]] = attrs.field(factory=dict, init=False)  # by owner and certificate key
 
     def authorize_certificate(
@@ -118,6 +119,14 @@ class CertificateAuthorizer:
         try:
             check_token_restrictions(caller, issuer, ())
             self._check_issuer_allowed(caller, caller.username, issuer)
+        except NameNotAllowed:
+            return False
+        return True
+
+    def fits_quota(self, requested: Certificate) -> bool:
+        """Return True if the owner's certificate quota allows a certificate."""
+        try:
+            self._check_certificate_quota(requested)
         except NameNotAllowed:
             return False
         return True
@@ -249,6 +258,7 @@ class CertificateAuthorizer:
         if not quota or certificates.get(requested.id.key) is not None:
             return
         _, stored = certificates.page_of_owner(owner, slice(0))
+        stored -= self.planned_removals[owner]
         reserved = self._reservations.get(owner, ())
         ordered = tuple(self.open_order_keys())
         if stored + len(reserved) + len(ordered) < quota:  # saves counting, for each of thousands of declarations

@@ -14,7 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import AUTO
-from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.restrictions import build_administrator_token, list_disallowed_names
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
 from acme_manager.domain.certificates.certificate import (
@@ -32,6 +33,7 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
 from acme_manager.ring.storage_guard.identity import identity_from_json
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.token_lifetime import check_token_lifetime
 from acme_manager.services.access.token_update_fields import list_changed_token_fields
@@ -43,6 +45,7 @@ from acme_manager.services.orders import changes
 from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
 from acme_manager.services.preflight.validation import check_token_may_modify
 from acme_manager.storage import keys
+from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_OWNER_SUGGESTIONS = 20  # per request; each suggestion compares a name with all owners
 
@@ -57,6 +60,7 @@ class DeclarationResult:
     replaces: bool = False
     moved_from: str = ""  # the ID from which the resource has yet to be moved
     required_secrets: list[str] = attrs.field(factory=list)
+    required_deletions: list[str] = attrs.field(factory=list)  # the IDs that have to free their quota first
     warnings: list[str] = attrs.field(factory=list)
     errors: list[ValidationError] = attrs.field(factory=list)
 
@@ -69,6 +73,9 @@ class DeclarationResult:
             self.errors += error.validation_errors
         except (InputRejected, AccessDenied, Conflict) as error:
             self.errors.append(ValidationError("", str(error)))
+
+
+_PlannedCertificate = tuple[Certificate, CertificateParams, DeclarationResult]
 
 
 class DeclarationChecker:
@@ -193,25 +200,59 @@ class DeclarationChecker:
         check_token_lifetime(team, token, now)
 
     async def check_certificates(
-        self, declarations: Iterable[tuple[str, CertificateParams, str]]
+        self, declarations: Sequence[tuple[str, CertificateParams, str]], deleted_ids: Iterable[str]
     ) -> list[DeclarationResult]:
-        """Return a result for each owner, certificate and previous ID, which may be empty. Raises StillStarting."""
+        """Return a result for each owner, certificate and previous ID, which may be empty. Raises StillStarting.
+
+        Quotas are counted in the order in which a plan is applied: first the moves, then the orders.
+        """
         authorizer = attrs.evolve(self._certificates.authorization, declared_teams=self._declared_teams)
-        results = []
+        deletions_by_owner = await self._group_deletions(deleted_ids)
+        results = [DeclarationResult() for _ in declarations]
+        moves: list[_PlannedCertificate] = []
+        orders: list[_PlannedCertificate] = []
+        for (owner, params, moved_from), result in zip(declarations, results, strict=True):
+            await trio.lowlevel.checkpoint()
+            with result.collect_errors():
+                ordered = self._compare_certificate(owner, params, moved_from, result)
+                self.warn_about_new_owner(owner, result)
+                if ordered is not None:
+                    stage = moves if result.moved_from else orders
+                    stage.append((ordered, params, result))
         with ExitStack() as reservations:  # the new certificates count towards their owner's quota together
-            for owner, params, moved_from in declarations:
-                await trio.lowlevel.checkpoint()
-                result = DeclarationResult()
-                with result.collect_errors():
-                    ordered = self._compare_certificate(owner, params, moved_from, result)
-                    self.warn_about_new_owner(owner, result)
-                    if ordered is not None:
-                        authorizer.check_limits(self._get_caller(owner), ordered)
+            for stage in (moves, orders):
+                for ordered, params, result in stage:
+                    await trio.lowlevel.checkpoint()
+                    with result.collect_errors():
+                        self._free_quota(authorizer, ordered, deletions_by_owner[ordered.owner], result)
+                        authorizer.check_limits(self._get_caller(ordered.owner), ordered)
                         reservations.enter_context(authorizer.reserve_quota(ordered))
-                        await self._check_profile(owner, params, ordered.next_issuer)
-                self._defer_errors_about_planned_settings(params, result)
-                results.append(result)
+                        await self._check_profile(ordered.owner, params, ordered.next_issuer)
+                authorizer.planned_removals.update(_iter_former_owners(stage))
+        async for (_, params, _), result in CooperativeIterator(zip(declarations, results, strict=True)):
+            self._defer_errors_about_planned_settings(params, result)
         return results
+
+    async def _group_deletions(self, deleted_ids: Iterable[str]) -> defaultdict[str, list[str]]:
+        """Return the IDs of the existing certificates that the caller may change, by owner."""
+        access = self.token.write_access if self.token else ALL_CERTIFICATES
+        ids_by_owner = defaultdict[str, list[str]](list)
+        async for key in CooperativeIterator(dict.fromkeys(deleted_ids)):
+            certificate = self._deps.state.certificates.get(key)
+            if certificate is not None and access.covers(certificate):
+                ids_by_owner[certificate.owner].append(key)
+        return ids_by_owner
+
+    def _free_quota(
+        self, authorizer: CertificateAuthorizer, ordered: Certificate, deletions: list[str], result: DeclarationResult
+    ) -> None:
+        """Move as many of the owner's planned deletions into the result as the certificate needs."""
+        team = self._declared_teams.get(ordered.owner, self._deps.state.get_team(ordered.owner))
+        if not deletions or list_disallowed_names(team.names, ordered.identifiers):
+            return  # a name outside the team's patterns is allowed only until its certificate is deleted
+        while deletions and not authorizer.fits_quota(ordered):
+            result.required_deletions.append(deletions.pop())
+            authorizer.planned_removals[ordered.owner] += 1
 
     def _defer_errors_about_planned_settings(self, params: CertificateParams, result: DeclarationResult) -> None:
         """Drop the errors that a planned issuer or planned DNS credentials may resolve. The order checks them again."""
@@ -394,6 +435,14 @@ def _list_changed_metadata_fields(current: Certificate, requested: Certificate) 
     has_same_labels = split_labels(current.labels) == split_labels(requested.labels)
     changed = [field for field in METADATA_ONLY_FIELDS if getattr(current, field) != getattr(requested, field)]
     return [field for field in changed if field != "labels" or not has_same_labels]
+
+
+def _iter_former_owners(planned: Iterable[_PlannedCertificate]) -> Iterator[str]:
+    """Yield the owner that each transferred certificate leaves."""
+    for certificate, _, result in planned:
+        former_owner = result.moved_from.partition("/")[0]
+        if former_owner not in {"", certificate.owner}:
+            yield former_owner
 
 
 def _select_declarable_token(namesakes: Sequence[Token]) -> Token | None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.endpoints.endpoint import CHANGEABLE_FIELDS, EndpointParams
+from acme_manager.errors import Conflict
 from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
 from acme_manager.services.endpoints.validation import parse_endpoint, require_allowed_address
 from acme_manager.services.endpoints.wiring import EndpointServices
@@ -13,12 +15,16 @@ from acme_manager.util.concurrency import CooperativeIterator
 
 
 async def check_endpoint_declarations(
-    services: EndpointServices, checker: DeclarationChecker, declarations: Iterable[EndpointParams]
+    services: EndpointServices,
+    checker: DeclarationChecker,
+    declarations: Iterable[EndpointParams],
+    deleted_ids: Iterable[str],
 ) -> list[DeclarationResult]:
     """Return a result for each endpoint. An expected certificate is not looked up, because the plan may create it."""
     table = services.registry.endpoints
     added_by_owner = Counter[str]()
     added = 0
+    deletions_by_owner = await _group_deletions(services, checker, set(deleted_ids))
     results = []
     async for params in CooperativeIterator(declarations):
         result = DeclarationResult()
@@ -42,9 +48,26 @@ async def check_endpoint_declarations(
                 continue
             checker.check_owner(owner)
             checker.warn_about_new_owner(owner, result)
-            added_by_owner[owner] += 1
-            added += 1
-            services.store.require_capacity(
-                owner, services.registry.count_of_owner(owner) + added_by_owner[owner], added
-            )
+            owner_total = services.registry.count_of_owner(owner) + added_by_owner[owner]
+            try:
+                services.store.require_capacity(owner, owner_total + 1, added + 1)
+            except Conflict:
+                if not deletions_by_owner[owner]:
+                    raise
+                result.required_deletions.append(deletions_by_owner[owner].pop())
+            else:
+                added_by_owner[owner] += 1
+                added += 1
     return results
+
+
+async def _group_deletions(
+    services: EndpointServices, checker: DeclarationChecker, deleted_ids: set[str]
+) -> defaultdict[str, list[str]]:
+    """Return the IDs of the existing endpoints that the caller may change, by owner."""
+    access = checker.token.write_access if checker.token else ALL_CERTIFICATES
+    ids_by_owner = defaultdict[str, list[str]](list)
+    async for endpoint in CooperativeIterator(services.registry.endpoints.records() if deleted_ids else ()):
+        if endpoint.qualified_title in deleted_ids and services.registry.is_accessible(endpoint, access):
+            ids_by_owner[endpoint.owner].append(endpoint.qualified_title)
+    return ids_by_owner

@@ -92,7 +92,7 @@ async def test_impossible_renames_are_refused_before_any_change():
             (["owner: shop, name: a", "owner: shop, name: c, moved_from: shop/a"], "is also declared or moved"),
             ([f"owner: shop, name: {name}, moved_from: shop/a" for name in "cd"], "is also declared or moved"),
             (["owner: shop, name: c, moved_from: web/www"], "the host web1 uses this certificate"),
-            (["owner: web, name: c, moved_from: shop/a"], "quota"),
+            (["owner: web, name: www", "owner: web, name: c, moved_from: shop/a"], "quota"),
             (["owner: shpo, name: c, moved_from: shop/a"], "did you mean 'shop'"),
             (["owner: shop, name: B, moved_from: shop/a"], "too similar"),
             (["owner: shop, name: a/b, moved_from: shop/a"], "path separator"),
