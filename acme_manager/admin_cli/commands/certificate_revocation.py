@@ -76,7 +76,7 @@ def replace_key(
         objects=[f"Revoke the token {token_id}" for token_id in token_ids],
         impacts=impacts,
     )
-    earlier_attempts = client.get("/certificate/attempts", reference.query)
+    earlier_attempts = client.get("/certificates/details", reference.query)["attempts"]
     result = client.post("/certificate/replace-key", {**reference.query, "reason": reason, "end_tokens": token_ids})
     for token in result.get("readers", ()):
         print_note(f"The token {describe_token(token)} can read the new key.")

@@ -132,6 +132,13 @@ class Scene:
     def plain_token(self) -> Token:
         return self.tokens[Principal.PLAIN_TOKEN]
 
+    async def replace_plain_token(self, *scope: Scope, **fields) -> None:
+        """Let `PLAIN_TOKEN` send its requests with a new token that has these scopes."""
+        principal = Principal.PLAIN_TOKEN
+        params = TokenParams(username="shop", scope=scope, **fields)
+        self.tokens[principal], self.bearers[principal] = await self.services.access.tokens.create_token(params)
+        self._sessions.pop(principal, None)
+
     def snapshot(self) -> dict[str, object]:
         """Return all shared and stored records, except the logs and the cache of the CAs' directories."""
         shared = {key: value for key, value in self.world.cluster.items("") if not key.startswith(CA_METADATA_PREFIX)}

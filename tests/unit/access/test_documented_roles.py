@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import attrs
 import pytest
 
+from acme_manager.domain.access.token import Scope
+from tests.unit.access.outcomes import violations
 from tests.unit.access.principals import Principal
 from tests.unit.access.routes import ROUTES
+from tests.unit.access.scene import open_scene
 
 PAGE = Path(__file__).parents[3] / "docs/access/roles.md"
 PRINCIPALS_BY_COLUMN = {
@@ -18,10 +22,30 @@ PRINCIPALS_BY_COLUMN = {
     "API token": Principal.PLAIN_TOKEN,
     "Host token": Principal.HOST_TOKEN,
 }
-REFUSING_CELLS = {"No", "The token itself", "Only the team's contact"}  # the exceptions have routes of their own
-READ_TOKEN_CELLS = {"`read`", "Any scope"}
+# The exceptions have routes or objects of their own.
+REFUSING_CELLS = {"No", "The token itself", "Only the team's contact", "Only alerts about enrolled certificates"}
+SCOPES_BY_CELL = {
+    "Any scope": set(Scope),
+    "Any scope except `report`": set(Scope) - {Scope.REPORT},
+    **{f"`{scope}`": {scope} for scope in Scope},
+}
 RULES_BY_ACTION = {
-    "View and download certificates": ["GET /ui/certificate", "GET /api/v1/certificates/download"],
+    "List, search, view and export certificates, view their hosts": [
+        "GET /ui/certificate",
+        "GET /ui/certificates-csv",
+        "GET /ui/hosts",
+        "GET /api/v1/certificates",
+        "GET /api/v1/certificates/details",
+        "GET /api/v1/search",
+        "GET /api/v1/hosts",
+    ],
+    "View alerts and monitored endpoints": ["GET /ui/endpoints", "GET /api/v1/alerts", "GET /api/v1/endpoints"],
+    "Download certificates, list deleted certificates": [
+        "GET /ui/certificate-file",
+        "GET /ui/certificates-deleted",
+        "GET /api/v1/certificates/download",
+        "GET /api/v1/certificates/deleted",
+    ],
     "Download private keys that the server generated": ["POST /ui/certificate-key", "POST /api/v1/certificates/pkcs12"],
     "Request certificates": ["POST /ui/certificate-request", "POST /api/v1/certificate"],
     "Edit and renew certificates, replace a key": [
@@ -138,9 +162,39 @@ def test_every_documented_action_has_routes() -> None:
 def test_documented_roles_are_those_that_the_routes_allow(action: str) -> None:
     cells = read_permission_matrix()[action]
     documented = {PRINCIPALS_BY_COLUMN[column]: cell not in REFUSING_CELLS for column, cell in cells.items()}
-    documented[Principal.READ_TOKEN] = cells["API token"] in READ_TOKEN_CELLS
+    documented[Principal.READ_TOKEN] = Scope.READ in SCOPES_BY_CELL.get(cells["API token"], ())
     for rule in RULES_BY_ACTION[action]:
         route = next(route for route in ROUTES if route.rule == rule)
         is_api = " /api/" in rule  # team members use only the web UI
         expected = documented | {Principal.MEMBER: False} if is_api else documented
         assert {principal: principal in route.allowed for principal in expected} == expected, rule
+
+
+def list_documented_scopes():
+    for action, cells in read_permission_matrix().items():
+        if cells["API token"] not in REFUSING_CELLS:
+            for rule in RULES_BY_ACTION.get(action, ()):
+                yield pytest.param(rule, SCOPES_BY_CELL[cells["API token"]], id=rule)
+
+
+@pytest.mark.parametrize(("rule", "scopes"), list(list_documented_scopes()))
+async def test_documented_scope_is_necessary_and_sufficient(rule, scopes, tmp_path):
+    route = next(route for route in ROUTES if route.rule == rule)
+    if " /api/" in rule:  # a token with only `report` can't log in
+        assert (Principal.REPORT_TOKEN in route.allowed) == (Scope.REPORT in scopes)
+    other_scopes = sorted(set(Scope) - scopes)
+    sufficient_scopes = sorted(scopes - {Scope.REPORT})
+    async with open_scene(tmp_path, route.given) as scene:
+        if len(scopes) == 1:
+            await scene.replace_plain_token(*other_scopes)
+            assert not await violations(scene, attrs.evolve(route, allowed=Principal(0)), Principal.PLAIN_TOKEN)
+        for scope in sufficient_scopes[:1] if route.is_write else sufficient_scopes:
+            await scene.replace_plain_token(scope)
+            assert not await violations(scene, route, Principal.PLAIN_TOKEN), scope
+
+
+async def test_token_whose_patterns_exclude_nothing_can_silence_alerts(tmp_path):
+    route = next(route for route in ROUTES if route.rule == "POST /api/v1/alerts/<id>/silence")
+    async with open_scene(tmp_path, route.given) as scene:
+        await scene.replace_plain_token(Scope.UPDATE, issuers=("*", "other"))
+        assert not await violations(scene, route, Principal.PLAIN_TOKEN)

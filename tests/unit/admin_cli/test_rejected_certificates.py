@@ -10,11 +10,12 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.admin_cli.commands import certificate_revocation
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
-from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
+from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 
 REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test"
 MX = CertificateId("shop", name="mx")
@@ -78,7 +79,8 @@ async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate
             await services.certificates.actions.renew(MX, "key replacement")
 
         nursery.start_soon(renew_when_asked)
-        output = await cli.text("certificate replace-key shop/mx --yes", expect=4)
+        await cli.scene.replace_plain_token(Scope.UPDATE)  # the documented scope
+        output = await cli.text("certificate replace-key mx --yes", SHOP, expect=4)
         assert "still have the revoked certificate and its key: mx1." in output
 
 
