@@ -283,12 +283,12 @@ class AcmeOrderService:
             content=content_hash,
             finalized_at=to_unix_milliseconds(self.services.clock.now()),
         )
+        self.services.certificates.actions.validate_csr_key(csr_text, finalized.certificate)
         self.orders.accept_finalized_order(finalized)
         return finalized
 
     async def _check_csr_key_allowed(self, csr: str) -> None:
         """Raise AcmeProblem or InvalidRequest for a key that no certificate may have (RFC 8555 section 11.1)."""
-        self.services.certificates.actions.validate_csr_key(csr)
         jwk = public_key_to_canonical_jwk(load_der_csr(parse_csr(csr).der).public_key())
         if jwk and await self.name_resolver.accounts.find_by_key(jwk) is not None:
             raise AcmeProblem(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import enum
 import hashlib
 from functools import lru_cache
 
@@ -10,6 +11,14 @@ import msgspec
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import extract_csr_public_key
+
+
+class KeyStatus(enum.Enum):
+    """Whether a private key is compromised."""
+
+    COMPROMISED = enum.auto()
+    NOT_REPORTED = enum.auto()
+    UNKNOWN = enum.auto()  # an unreadable record may list the key
 
 
 class KeyDisclosure(msgspec.Struct, frozen=True, kw_only=True):

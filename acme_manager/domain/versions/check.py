@@ -33,6 +33,7 @@ from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time, to_unix_milliseconds
 from acme_manager.domain.versions.model import (
+    COMPROMISED_KEY_REASON,
     CONFIRMABLE_FLAWS,
     CaKind,
     Candidate,
@@ -135,12 +136,7 @@ def _find_flaws(
     current: CurrentVersion | None, candidate: Candidate, names_in_use: Collection[str], now: datetime
 ) -> Iterator[Flaw]:
     if candidate.is_key_compromised:
-        # Agents recognize "create another key", and replace their key.
-        reason = (
-            "the key is compromised (exposed, or its certificate was revoked for keyCompromise or by the key's "
-            "holder): create another key and send a new CSR for it"
-        )
-        yield Flaw(FlawKind.COMPROMISED_KEY, Hold.ALWAYS, reason)
+        yield Flaw(FlawKind.COMPROMISED_KEY, Hold.ALWAYS, COMPROMISED_KEY_REASON)
     names = candidate.names
     if candidate.chain is not None:
         names = parse_leaf_certificate(candidate.chain).names

@@ -75,6 +75,11 @@ class FlawKind(enum.StrEnum):
     LESS_TRUSTED = "less_trusted"
 
 
+# Agents recognize "create another key", and replace their key.
+COMPROMISED_KEY_REASON = (
+    "the key is compromised (exposed, or its certificate was revoked for keyCompromise or by the key's holder): "
+    "create another key and send a new CSR for it"
+)
 TRUST_FLAWS = frozenset({FlawKind.OTHER_CA, FlawKind.LESS_TRUSTED})
 CONFIRMABLE_FLAWS = frozenset(FlawKind) - {
     FlawKind.COMPROMISED_KEY,

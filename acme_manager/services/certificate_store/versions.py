@@ -22,7 +22,7 @@ from acme_manager.domain.certificates.certificate import (
     list_unknown_secret_fields,
     stored_certificate_from_json,
 )
-from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.issued import parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import (
     compute_ari_certificate_id,
@@ -32,9 +32,9 @@ from acme_manager.domain.certificates.keys import (
     parse_leaf_certificate,
 )
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.versions.check import check_version
-from acme_manager.domain.versions.model import Candidate
+from acme_manager.domain.versions.model import COMPROMISED_KEY_REASON
 from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
@@ -110,6 +110,7 @@ class RevokedSerials(RevocationLookup):
 
     def __init__(self, deps: NodeDeps) -> None:
         super().__init__(deps.ring, deps.clock, deps.state.serials)
+        self._state = deps.state
         self._serials = deps.collections.open(REVOKED_SERIALS)
         self._client_serials = deps.collections.open(REVOKED_CLIENT_SERIALS)
         self._compromised_keys = deps.collections.open(COMPROMISED_KEYS)
@@ -138,22 +139,48 @@ class RevokedSerials(RevocationLookup):
         """Publish to all nodes that a CA's CRL lists a serial number."""
         self._serials.put(f"{serial}/{issuer}", to_unix_milliseconds(until))
 
-    def reject_leaked_key(self, csr: str) -> None:
-        """Raise InvalidRequest if the version check refuses a CSR's key, before a request is queued or approved."""
+    def get_key_status(self, key_hash: str, holder: Certificate | None = None) -> KeyStatus:
+        """Return whether the key with this result of `hash_public_key` is compromised. No other code decides that.
+
+        `holder` is a current certificate with this key. Reports about the holder count before the key is recorded,
+        which may happen only at the revocation.
+        """
+        if self._compromised_keys.table.get(key_hash) is not None:
+            return KeyStatus.COMPROMISED
+        if holder is not None and (self._state.is_key_disclosed(holder) or self._is_reported_by_operation(holder)):
+            return KeyStatus.COMPROMISED
+        return KeyStatus.UNKNOWN if self._compromised_keys.is_unreadable(key_hash) else KeyStatus.NOT_REPORTED
+
+    def _is_reported_by_operation(self, holder: Certificate) -> bool:
+        if self._state.bulk_revocation_reason_for(holder) is not RevocationReason.keyCompromise:
+            return False
+        return not (holder.csr and any(operation.same_key for operation in self._state.open_operations))
+
+    def reject_leaked_key(self, csr: str, certificate_key: str) -> None:
+        """Raise InvalidRequest if a certificate may not get a CSR's key, before a request is queued or approved."""
         if not csr:
             return
-        is_leaked = self.is_key_hash_leaked(hash_public_key(parse_csr(csr).public_key_info))
-        verdict = check_version(None, Candidate(names=(), is_key_compromised=is_leaked), (), self._clock.now())
-        if verdict.blocking:
-            raise InvalidRequest(f"invalid 'csr' parameter: {verdict.blocking[0].reason}", "csr")
+        key_hash = hash_public_key(parse_csr(csr).public_key_info)
+        current = self._state.certificates.get(certificate_key)
+        holder = current if current is not None and derive_key_identifier(current) == key_hash else None
+        if self.get_key_status(key_hash, holder) is KeyStatus.COMPROMISED:
+            raise InvalidRequest(f"invalid 'csr' parameter: {COMPROMISED_KEY_REASON}", "csr")
+        if holder is None:
+            self.require_known_key_status(key_hash, "csr")
+
+    def require_known_key_status(self, key_hash: str, field: str) -> None:
+        """Raise InvalidRequest if a new key that a caller supplies can't be checked."""
+        if self.get_key_status(key_hash) is KeyStatus.UNKNOWN:
+            raise InvalidRequest(
+                "the key can't be checked, because a record of compromised keys is unreadable. Keep the certificate's "
+                "current key, let the server generate the key, or ask an administrator to repair the record that the "
+                "alert names",
+                field,
+            )
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
-        """Return True if any certificate with the same key was revoked because the key leaked. Raises ValueError."""
-        return self.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(stored.cert)))
-
-    def is_key_hash_leaked(self, key_hash: str) -> bool:
-        """Return True if the key with this result of `hash_public_key` is compromised."""
-        return self._compromised_keys.table.get(key_hash) is not None
+        """Return True if the key of a version is recorded as compromised. Raises ValueError."""
+        return self.get_key_status(hash_public_key(extract_leaf_public_key(stored.cert))) is KeyStatus.COMPROMISED
 
     def has_any_leaked_key(self) -> bool:
         """Return True if at least one key is recorded as compromised."""

@@ -210,7 +210,7 @@ class CertificateService(CertificateReader):
         self._reject_existing_certificate(caller, requested.id)
         if is_server_certificate(requested) and caller is not SERVER_CALLER:
             raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED_OWNER_MESSAGE}", "name")
-        self.validate_csr_key(requested.csr)
+        self.validate_csr_key(requested.csr, requested.key)
         self.reject_confusable_name(caller, requested)
         return requested
 
@@ -308,7 +308,7 @@ class CertificateService(CertificateReader):
         requirements = self._state.bulk_requirements_for(current)
         requested = changes.apply_required_key_type(requested, current, requirements)
         check_csr_has_new_key(requirements, requested, current, reason)
-        self.validate_csr_key(requested.csr)
+        self.validate_csr_key(requested.csr, requested.key)
         revoke_reason = _choose_revocation_reason(
             self._state.bulk_revocation_reason_for(current), revoke=params.revoke, reason=reason
         )

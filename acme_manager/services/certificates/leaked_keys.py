@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 import attrs
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.disclosure import derive_key_identifier, hash_public_key
+from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.services.certificate_store.store import CertificateStore
@@ -58,7 +58,7 @@ class LeakedKeyTracker:
         async for certificate in CooperativeIterator(with_supplied_keys):
             key_hash = await self._find_key_hash(certificate)
             current_hashes[certificate.fingerprint] = key_hash
-            if self.revoked.is_key_hash_leaked(key_hash) and self._needs_alert(certificate):
+            if self.revoked.get_key_status(key_hash) is KeyStatus.COMPROMISED and self._needs_alert(certificate):
                 await self.disclosures.record(certificate)
         self._key_hashes = current_hashes
         return {"certificates checked": len(with_supplied_keys)}
@@ -70,7 +70,7 @@ class LeakedKeyTracker:
         if self.deps.state.bulk_revocation_reason_for(certificate) is not RevocationReason.keyCompromise:
             return
         key_hash = await self._find_key_hash(certificate)
-        if key_hash and not self.revoked.is_key_hash_leaked(key_hash):
+        if key_hash and self.revoked.get_key_status(key_hash) is not KeyStatus.COMPROMISED:
             self.revoked.record_leaked_key_hash(key_hash)
 
     async def _find_key_hash(self, certificate: Certificate) -> str:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import attrs
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.cluster import formats
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -50,7 +50,7 @@ class LeakedVersionFinder:
             cache_key = (key, certificate.fingerprint)
             checked[cache_key] = self._version_keys.get(cache_key) or await self._read_version_keys(certificate)
             for version, key_hash in checked[cache_key]:
-                if revoked.is_key_hash_leaked(key_hash):
+                if revoked.get_key_status(key_hash) is KeyStatus.COMPROMISED:
                     revoked.record_leaked_version(certificate, version)
         self._version_keys = checked
         return {"certificates checked": len(checked)}

@@ -111,15 +111,15 @@ class CertificateReader:
         """Return True if the private key was reported as compromised, or was pasted into a request."""
         return self._state.is_key_disclosed(certificate)
 
-    def validate_csr_key(self, csr: str) -> None:
-        """Raise InvalidRequest for a CSR that older nodes can't read, or whose key was revoked as compromised."""
+    def validate_csr_key(self, csr: str, certificate_key: str) -> None:
+        """Raise InvalidRequest for a CSR that older nodes can't read, or whose key is or may be compromised."""
         if csr and has_wrong_version(parse_csr(csr).der) and self._deps.ring.get_data_format() < formats.ANY_CSR:
             message = (
                 "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
                 "standard (version 1) CSR, or upgrade all nodes"
             )
             raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
-        self._revoked.reject_leaked_key(csr)
+        self._revoked.reject_leaked_key(csr, certificate_key)
 
     def reject_revoked_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with the key of a certificate that was revoked while in use."""

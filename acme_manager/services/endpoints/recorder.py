@@ -14,7 +14,7 @@ from prometheus_client import Counter
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.client_validation import DefectKind
-from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id, extract_leaf_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
 from acme_manager.domain.cluster import formats
@@ -42,7 +42,6 @@ from acme_manager.domain.endpoints.state import (
     ServedCertificate,
     record_check,
 )
-from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, RateLimited
 from acme_manager.services.certificate_store.versions import RevokedSerials
@@ -159,13 +158,9 @@ class EndpointCheckRecorder:
         return result, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
 
     def _has_leaked_key(self, pem: str, serial: str, managed: Certificate | None) -> bool:
-        if (
-            managed is not None
-            and has_current_serial(managed, serial)
-            and self._deps.state.bulk_revocation_reason_for(managed) is RevocationReason.keyCompromise
-        ):
-            return True  # the key may be recorded as leaked only once its replacement is stored
-        return self._revoked.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(pem)))
+        holder = managed if managed is not None and has_current_serial(managed, serial) else None
+        key_hash = hash_public_key(extract_leaf_public_key(pem))
+        return self._revoked.get_key_status(key_hash, holder) is KeyStatus.COMPROMISED
 
     async def _find_managed_certificate(self, owner: str, leaf: x509.Certificate) -> Certificate | None:
         """Return the owner's record of a certificate. An endpoint never affects or reveals another owner's record."""

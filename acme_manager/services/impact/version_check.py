@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.disclosure import derive_key_identifier, hash_public_key
+from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.keys import (
     UNREADABLE_X509,
     extract_leaf_public_key,
@@ -130,19 +130,15 @@ class VersionChecker:
                 public_key = public_key or extract_leaf_public_key(candidate.chain)
                 if self.revoked.is_revoked(parse_leaf_certificate(candidate.chain).serial, signers):
                     candidate = replace(candidate, is_revoked=True)
-        if public_key and self._is_key_compromised(hash_public_key(public_key), current):
-            return replace(candidate, is_key_compromised=True)
-        return candidate
-
-    def _is_key_compromised(self, key_hash: str, current: StoredCertificate | None) -> bool:
-        if self.revoked.is_key_hash_leaked(key_hash):
-            return True
-        if current is None or not self.deps.state.is_key_disclosed(current.certificate):
-            return False
-        return key_hash == _hash_key(current)
+        if not public_key:
+            return candidate
+        key_hash = hash_public_key(public_key)
+        holder = current.certificate if current is not None and key_hash == _hash_key(current) else None
+        status = self.revoked.get_key_status(key_hash, holder)
+        return replace(candidate, is_key_compromised=status is KeyStatus.COMPROMISED)
 
     def _has_compromised_key(self, current: StoredCertificate) -> bool:
-        return self._is_key_compromised(_hash_key(current), current)
+        return self.revoked.get_key_status(_hash_key(current), current.certificate) is KeyStatus.COMPROMISED
 
     def is_withdrawn(self, current: StoredCertificate) -> bool:
         """Return whether a version is revoked or untrusted, or has a compromised key."""

@@ -12,7 +12,7 @@ from cryptography import x509
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     PrivateKey,
@@ -49,7 +49,7 @@ class CsrService:
 
     def has_compromised_key(self, pending: PendingCsr) -> bool:
         """Return True if the CSR's key has leaked, so that a certificate for the CSR could not be imported."""
-        return self.revoked.is_key_hash_leaked(hash_public_key(pending.public_key))
+        return self.revoked.get_key_status(hash_public_key(pending.public_key)) is KeyStatus.COMPROMISED
 
     async def list_visible(self, access: CertificateAccessFilter) -> Sequence[PendingCsr]:
         """On any node, return the pending CSRs that a caller may see. Raises the errors of storage."""

@@ -9,6 +9,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import compute_effective_expiry, extract_leaf_public_key, has_purpose
 from acme_manager.domain.imports.chain import ImportedChain, ImportedLeaf
 from acme_manager.domain.imports.requests import ImportOptions
@@ -101,6 +102,8 @@ class ImportReviewer:
         version_with_key = key.earlier_version
         if current is not None and extract_leaf_public_key(current.cert) == leaf.public_key:
             version_with_key = current.certificate
+        elif not key.is_pending_csr:
+            self.analyzer.version_checker.revoked.require_known_key_status(hash_public_key(leaf.public_key), "files")
         reason = self.key_reuse.find_reason_to_replace_key(version_with_key) if version_with_key else ""
         if reason:
             raise InvalidRequest(

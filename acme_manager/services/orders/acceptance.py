@@ -121,6 +121,8 @@ class OrderAcceptance:
             return
         first = verdict.blocking[0]
         if first.kind is FlawKind.COMPROMISED_KEY:
+            if record.order.url:
+                return  # the CA may have issued already, and only a fetched certificate can be refused and revoked
             raise InvalidRequest(f"nothing was ordered, because {first.reason}", "csr")
         raise OrderHeld(f"nothing was ordered: {_describe_refusal(verdict)}")
 

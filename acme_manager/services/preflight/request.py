@@ -136,7 +136,11 @@ def check_request_key(
         check="key", ok=True, detail=csr_detail if params.csr else "the server generates the private key"
     )
     errors = collect_validation_failures("key", check_csr_or_key_type, params, request.names, common)
-    return errors or collect_validation_failures("key", revoked.reject_leaked_key, params.csr) or [usable]
+    if errors:
+        return errors
+    return collect_validation_failures("key", revoked.reject_leaked_key, params.csr, request.certificate.key) or [
+        usable
+    ]
 
 
 def check_caller_authorized(request: PreflightRequest, authorization: CertificateAuthorizer) -> list[PreflightResult]:

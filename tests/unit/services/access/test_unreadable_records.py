@@ -1,10 +1,17 @@
-"""An unreadable team or offboarding grants no access, and stops no renewal."""
+"""An unreadable team, offboarding or list of compromised keys grants no access, and stops no renewal."""
 
 import pytest
 
+from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.team import Team
 from acme_manager.errors import AccessDenied, Conflict, NameNotAllowed
+from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS
+from acme_manager.services.collections.synchronizer import LoadStatus
+from tests.fakes.hierarchy import LEAF_KEY
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.unit.acme_server.world import csr_for, open_acme_test_server
+from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.services.world import ALICE, certificate_params, open_world
 
 
@@ -41,3 +48,39 @@ async def test_unreadable_team_does_not_lift_the_token_lifetime():
         await store_damaged_record(world, "teams/alice")
         with pytest.raises(Conflict, match="can't be read"):
             world.services.access.tokens.check_lifetime(ALICE)
+
+
+async def damage_compromised_keys(world):
+    # Without a complete copy, the leader can't repair the record.
+    world.base.collections.open(COMPROMISED_KEYS).synchronizer.announce(LoadStatus.DENIED)
+    await store_damaged_record(world, f"leaked-keys/{COMPROMISED_KEYS.layout.locate('any')}")
+
+
+async def test_unreadable_compromised_keys_refuse_only_new_keys_of_callers():
+    async with open_buyer() as buyer:
+        world = buyer.api.world
+        stored = await world.certificates.request(ALICE, certificate_params(name="host", csr=OWN_CSR, **NAMES))
+        await damage_compromised_keys(world)
+        request = {"issuer": "test", "name": "new", **NAMES}
+        for problem in (
+            await buyer.send("POST", "certificate", 400, csr=OWN_CSR, **request),
+            await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY, status=400),
+        ):
+            assert "the key can't be checked" in problem["detail"]
+            assert not is_key_rejection_problem(problem), "another key would not help an agent"
+        await world.certificates.renew(stored.certificate.id, "due")
+        await world.certificates.update(ALICE, certificate_params(name="host", csr=OWN_CSR, days=30, **NAMES))
+        await buyer.send("POST", "certificate", 201, **request)
+        await buyer.buy()
+
+
+async def test_acme_client_renews_only_with_its_key_while_compromised_keys_are_unreadable():
+    async with open_acme_test_server() as server:
+        client = await server.registered()
+        csr = csr_for("a.example.com", key=LEAF_KEY)
+        await client.certificate("a.example.com", csr=csr)
+        await damage_compromised_keys(server.world)
+        await client.certificate("a.example.com", csr=csr)
+        _, order = await client.order("a.example.com")
+        _, problem = await client.post(order["finalize"], {"csr": csr_for("a.example.com")})
+        assert "the key can't be checked" in problem["detail"]

@@ -517,7 +517,8 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
         certificates = operating.renewing.world.certificates
         await certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
-        assert operating.revoked == [1, 1, 1]  # the other one, the host's, and that of the order
+        assert operating.revoked.count(1) == 2  # the other certificate and the host's
+        assert len(operating.revoked) == 3  # the order's certificate is refused and revoked
         assert (await operating.get_status())[0] == "done"
 
 
