@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cryptography import x509
 from msgspec.structs import replace
 
@@ -12,11 +14,10 @@ from acme_manager.domain.audit.actions import (
     REVOKE_ACTION,
     TRANSFER_TARGET_PREFIX,
 )
-from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord
-from acme_manager.domain.audit.legacy import with_typed_fields
+from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord, with_typed_fields
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
-from acme_manager.domain.refs import Ref
+from acme_manager.domain.refs import ObjectKind, Ref, resolve_uid
 
 # In these entries, a serial number means that this version was issued, revoked or destroyed.
 _VERSION_ACTIONS = ORDER_ACTIONS | {REVOKE_ACTION, "certificate.clean_up"}
@@ -79,3 +80,8 @@ def get_id_change(entry: AuditRecord) -> tuple[str, str] | None:
     if entry.action == RESTORE_ACTION and entry.moved_to:  # a restore has no entry for the new ID
         return entry.object, entry.moved_to
     return (entry.moved_from, entry.object) if entry.moved_from else None
+
+
+def may_be_about(entry: AuditRecord, uid: str, keys: Iterable[str]) -> bool:
+    """Return True for an old entry, if the certificate with this UID and these IDs is from before format 27 too."""
+    return not entry.object_kind and any(resolve_uid(ObjectKind.CERTIFICATE, key, "") == uid for key in keys)

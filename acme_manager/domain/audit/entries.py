@@ -18,11 +18,11 @@ from acme_manager.domain.audit.actions import (
     GAP_ACTION,
     ISSUE_ACTION,
     KEY_READ_ACTION,
-    KEY_RETURNED_SUFFIX,
     ORDER_ACTIONS,
     WRONG_API_KEY_ACTION,
 )
 from acme_manager.domain.audit.command_words import expand_action_filter
+from acme_manager.domain.audit.legacy import mentions_returned_key, parse_old_texts
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
@@ -117,6 +117,7 @@ class AuditRecord:
     moved_to: str = _typed_field()  # the new ID of a certificate that has left the ID in `object`
     order_id: str = _typed_field()  # of an ACME client's order
     reason: str = _typed_field()  # of an issuance or revocation
+    returned_key_serial: str = _typed_field()  # of the new version, if the response contained its private key
     approval_issuer: str = _typed_field()
     shared_name: str = _typed_field()
     shared_with: str = _typed_field()  # the ID of the other certificate with `shared_name`
@@ -143,15 +144,29 @@ class AuditRecord:
         lacks_permission = bool(self.actor) and self.status == 403
         return lacks_permission or self.has_invalid_token or self.action in {WRONG_API_KEY_ACTION, DENIED_READ_ACTION}
 
+    @property
+    def has_returned_key(self) -> bool:
+        """Whether the response to a request for a certificate contained the private key."""
+        return bool(self.returned_key_serial) if self.object_kind else mentions_returned_key(self.detail)
+
     def has_action(self, action_or_group: str) -> bool:
         """Return True if the entry records this action. A request also stands for its issuance and key download."""
         actions = [self.action]
         if self.serial and self.action in ORDER_ACTIONS:
             actions.append(ISSUE_ACTION)
-            if self.detail.endswith(KEY_RETURNED_SUFFIX):
+            if self.has_returned_key:
                 actions.append(KEY_READ_ACTION)
         prefixes = expand_action_filter(action_or_group)
         return any(f"{action}.".startswith(prefixes) for action in actions)
+
+
+def with_typed_fields(entry: AuditRecord) -> AuditRecord:
+    """Return the entry with the typed fields that its texts imply. An old entry gets no kind and no UID.
+
+    The result is only for reading: the log stores, compares and returns entries as they were written.
+    """
+    fields = {} if entry.object_kind else parse_old_texts(entry.action, entry.object, entry.detail)
+    return attrs.evolve(entry, **fields) if fields else entry
 
 
 class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -218,13 +233,15 @@ def find_missing_entries(entries: Iterable[AuditRecord], known: Sequence[AuditRe
     Only a request's final entry says that a private key was returned. If a new leader has logged the provisional entry
     instead, the download gets an entry of its own.
     """
-    ids_without_key = {entry.id for entry in known if entry.id and not entry.detail.endswith(KEY_RETURNED_SUFFIX)}
+    ids_without_key = {entry.id for entry in known if entry.id and not entry.has_returned_key}
     candidates = []
     for entry in entries:
-        if entry.id in ids_without_key and entry.detail.endswith(KEY_RETURNED_SUFFIX):
+        if entry.id in ids_without_key and entry.has_returned_key:
             detail = f"serial: {entry.serial}"
             entry_id = derive_key_read_id(entry.object, entry.serial, entry.actor)
-            candidates.append(attrs.evolve(entry, id=entry_id, action=KEY_READ_ACTION, detail=detail))
+            candidates.append(
+                attrs.evolve(entry, id=entry_id, action=KEY_READ_ACTION, detail=detail, returned_key_serial="")
+            )
         else:
             candidates.append(entry)
     return exclude_known_entries(candidates, known)

@@ -11,8 +11,8 @@ from acme_manager.domain.audit.entries import (
     AUDIT_TEXT_FIELDS,
     TYPED_FIELDS,
     AuditRecord,
+    with_typed_fields,
 )
-from acme_manager.domain.audit.legacy import with_typed_fields
 from acme_manager.domain.certificates.names import normalize_for_search
 
 # Short words occur in hashes by chance.

@@ -9,8 +9,13 @@ from http import HTTPStatus
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION
 from acme_manager.domain.audit.changes import CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX
-from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, SYSTEM_ACTOR, AuditRecord, format_actor_name
-from acme_manager.domain.audit.legacy import with_typed_fields
+from acme_manager.domain.audit.entries import (
+    ACME_ACCOUNT_ACTOR_PREFIX,
+    SYSTEM_ACTOR,
+    AuditRecord,
+    format_actor_name,
+    with_typed_fields,
+)
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search

@@ -79,7 +79,7 @@ class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
     @property
     def qualified_title(self) -> str:
-        """`OWNER/TITLE`, for the audit log and for plans."""
+        """`OWNER/TITLE`, for messages and plans."""
         return f"{self.owner}/{self.title}"
 
     @property

@@ -10,8 +10,7 @@ import trio
 
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.audit.actions import RESTORE_ACTION
-from acme_manager.domain.audit.entries import AuditRecord, format_actor_name
-from acme_manager.domain.audit.legacy import with_typed_fields
+from acme_manager.domain.audit.entries import AuditRecord, format_actor_name, with_typed_fields
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.services.audit.log import AuditLog
 

@@ -114,7 +114,8 @@ class AuditedChange:
         detail = (self._provisional or merged).detail + KEY_RETURNED_SUFFIX
         if key_read.serial != merged.serial or len(detail) > MAX_AUDIT_TEXT_CHARACTERS:
             return False
-        self._merged = attrs.evolve(merged, detail=merged.detail + KEY_RETURNED_SUFFIX)
+        serial = merged.serial if merged.object_kind else ""  # no typed fields before format 27
+        self._merged = attrs.evolve(merged, detail=merged.detail + KEY_RETURNED_SUFFIX, returned_key_serial=serial)
         return True
 
     async def store_result(self, status: int) -> None:
@@ -167,6 +168,7 @@ def _merge_entries(request: AuditRecord, certificate: AuditRecord) -> AuditRecor
         object_kind=certificate.object_kind,
         object_uid=certificate.object_uid,
         object_owner=certificate.object_owner,
+        returned_key_serial=certificate.returned_key_serial,
         reason=certificate.reason,
         serial=certificate.serial,
         names=certificate.names,

@@ -7,9 +7,8 @@ import math
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.actions import DELETE_ACTION, FINALIZE_ORDER_ACTION, MOVE_ACTIONS, REVOKE_ACTION
-from acme_manager.domain.audit.certificates import get_id_change
-from acme_manager.domain.audit.entries import AuditRecord, sanitize_audit_text
-from acme_manager.domain.audit.legacy import may_be_about, with_typed_fields
+from acme_manager.domain.audit.certificates import get_id_change, may_be_about
+from acme_manager.domain.audit.entries import AuditRecord, sanitize_audit_text, with_typed_fields
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.audit.log import AuditLog

@@ -5,11 +5,11 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
-from acme_manager.domain.audit.certificates import parse_recorded_certificate
+from acme_manager.domain.audit.certificates import may_be_about, parse_recorded_certificate
 from acme_manager.domain.audit.entries import AuditRecord
-from acme_manager.domain.audit.legacy import may_be_about
 from acme_manager.domain.audit.search import get_approval_decision
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
+from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.audit.subjects import AuditSubjects
@@ -46,12 +46,13 @@ class AuditVisibility:
     def _covers_certificate(self, entry: AuditRecord) -> bool:
         """Decide by the current certificate if the entry is about that certificate, otherwise by the recorded names."""
         current = self._subjects.get_certificate(entry.object)
-        if current is not None and current.ref.uid == entry.object_uid:
-            return self._access.covers(current)
         recorded = parse_recorded_certificate(entry)
-        if current is not None and may_be_about(entry, current.ref.uid, [current.key]):
-            # Certificates from before format 27 share their UID with their predecessors.
-            return self._access.covers(current) and (recorded is None or self._access.covers(recorded))
+        if current is not None and (
+            current.ref.uid == entry.object_uid or may_be_about(entry, current.ref.uid, [current.key])
+        ):
+            # A certificate from before format 27 shares its UID with its predecessors.
+            has_hidden_names = has_derived_uid(current) and recorded is not None and not self._access.covers(recorded)
+            return self._access.covers(current) and not has_hidden_names
         if recorded is None or entry.owner == SERVER_OWNER:
             return False
         return self._access.covers(recorded) and (current is None or self._access_by_names.covers(recorded))

@@ -15,7 +15,7 @@ import msgspec
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.audit.legacy import with_typed_fields
+from acme_manager.domain.audit.entries import with_typed_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url

@@ -17,8 +17,7 @@ import msgspec
 
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.audit.actions import DELETE_ACTION, RESTORE_ACTION, REVOKE_ACTION
-from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, sanitize_audit_text
-from acme_manager.domain.audit.legacy import with_typed_fields
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, sanitize_audit_text, with_typed_fields
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time

@@ -335,6 +335,23 @@ async def test_audit_entry_is_one_line_with_details_on_request():
         assert "Did you mean 'token.revoke'?" in (await cli.run("audit export --action token.revoked")).stderr
 
 
+async def test_audit_filters_take_command_words_and_a_last_day():
+    async with open_cli() as cli, audited(cli.scene):
+        for action, words in (
+            ("dns_credentials.change", "dns"),
+            ("team.remove", "'team delete'"),
+            ("acme_account.approve", "acme-client.approve"),
+        ):
+            cli.scene.world.audit.record_action(action=action)
+            result = await cli.run(f"audit list --action {words}")
+            assert action in result.stdout
+            assert "unknown" not in result.stderr
+        today = cli.scene.services.clock.now().date()
+        assert "--through" in (await cli.run(f"audit list --since {today} --until {today}")).stderr
+        assert "team.remove" in await cli.text(f"audit list --since {today} --through {today}")
+        assert "only one" in await cli.text(f"audit list --until {today} --through {today}", expect=2)
+
+
 async def test_single_names_are_added_and_removed():
     async with open_cli() as cli:
         await cli.run("certificate request a.example b.example c.example --issuer test --owner lab --name www")
