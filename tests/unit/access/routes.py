@@ -333,7 +333,12 @@ ACCESS_API = (
     Route(
         "DELETE /api/v1/issuers/<name>", ADMINISTRATOR, path="/api/v1/issuers/stored", given=scene.given_stored_issuer
     ),
-    Route("POST /api/v1/issuers/<name>/inherit", ADMINISTRATOR, path="/api/v1/issuers/test/inherit"),
+    Route(
+        "POST /api/v1/issuers/<name>/inherit",
+        ADMINISTRATOR,
+        path="/api/v1/issuers/test/inherit",
+        given=scene.given_successor_issuer,
+    ),
     Route("PUT /api/v1/issuers/<name>/default", ADMINISTRATOR, path="/api/v1/issuers/test/default"),
     Route(
         "DELETE /api/v1/issuers/<name>/default",
@@ -821,7 +826,7 @@ DNS_CREDENTIALS_FORM = {"provider": "rfc2136", "zones": "stored.example"} | {
 ADMINISTRATION_PAGES = (
     Route("GET /ui/issuer-edit", ADMINISTRATOR, query={"edited": "stored"}, given=scene.given_stored_issuer),
     Route("POST /ui/issuer-edit", ADMINISTRATOR, form=STORED | scene.STORED_ISSUER),
-    Route("POST /ui/issuer-inherit", ADMINISTRATOR, form={"name": "test"}),
+    Route("POST /ui/issuer-inherit", ADMINISTRATOR, given=scene.given_successor_issuer, form={"name": "test"}),
     Route("POST /ui/issuer-default", ADMINISTRATOR, form={"name": "test"}),
     Route("POST /ui/issuer-test", ADMINISTRATOR, form=STORED, given=scene.given_stored_issuer, changes=False),
     Route("GET /ui/issuer-delete", ADMINISTRATOR, query=STORED, given=scene.given_stored_issuer),

@@ -39,6 +39,7 @@ from acme_manager.domain.endpoints.probe_report import EndpointProbeReport
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import OperationParams, RenewParams, TokenParams
 from acme_manager.errors import IssuanceFailed
@@ -527,6 +528,11 @@ STORED_DNS_CREDENTIALS = {
 
 async def given_stored_issuer(scene: Scene) -> None:
     await scene.services.issuer_settings.save_issuer("stored", IssuerParams(**STORED_ISSUER))
+
+
+async def given_successor_issuer(scene: Scene) -> None:
+    await scene.services.access.identities.record_config()
+    await scene.services.access.identities.prepare_creation(ObjectKind.ISSUER, "test")
 
 
 async def given_default_issuer(scene: Scene) -> None:

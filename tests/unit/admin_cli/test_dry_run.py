@@ -30,6 +30,7 @@ DESTRUCTIVE_NAME = re.compile(
 CERTIFICATE_ID = f"shop/test/{DOMAIN}"
 TESTED_ELSEWHERE = {"apply", "certificate renew", "certificate request", "context delete"}
 TESTED_ELSEWHERE |= {"certificate import", "certificate cancel-csr", "certificate automate"}  # in test_import.py
+TESTED_ELSEWHERE |= {"issuer inherit"}  # in declarative/test_server_settings.py
 
 
 async def given_transferable_certificate(scene):

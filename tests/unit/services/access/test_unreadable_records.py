@@ -5,6 +5,7 @@ import pytest
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.team import Team
+from acme_manager.domain.refs import ObjectKind, resolve_uid
 from acme_manager.errors import AccessDenied, Conflict, NameNotAllowed
 from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS
 from acme_manager.services.collections.synchronizer import LoadStatus
@@ -41,6 +42,16 @@ async def test_unreadable_team_refuses_new_names_until_it_is_saved(team):
         await world.certificates.update(ALICE, certificate_params(domain="old.example.com", key_type="ec384"))
         await world.services.access.teams.save_team(team, Team())
         await world.certificates.request(ALICE, certificate_params(domain="new.example.com"))
+
+
+async def test_unreadable_identity_accepts_no_grant_until_the_issuer_inherits():
+    async with open_world() as world:
+        await store_damaged_record(world, f"object-identities/{resolve_uid(ObjectKind.ISSUER, 'test', '')}")
+        identities = world.services.access.identities
+        await identities.record_config()
+        assert not identities.get(ObjectKind.ISSUER, "test").accepts(())
+        await identities.inherit(ObjectKind.ISSUER, "test")
+        assert identities.get(ObjectKind.ISSUER, "test").accepts(())
 
 
 async def test_unreadable_team_does_not_lift_the_token_lifetime():
