@@ -88,7 +88,7 @@ class CertificateIdList(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangedSetting(msgspec.Struct, frozen=True, kw_only=True):
-    """A stored receiver, issuer or set of DNS credentials. `kind` is a label for people."""
+    """A team, or a stored receiver, issuer or set of DNS credentials. `kind` is a label for people."""
 
     kind: str
     name: str

@@ -17,7 +17,12 @@ from acme_manager.services.audit.log import AuditLog
 _SEARCH_TIMEOUT_SECONDS = 10.0
 _PAGE_ENTRIES = 1000
 _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
-_SETTING_KINDS = {"receiver": "Notification receiver", "issuer": "Issuer", "dns_credentials": "DNS credentials"}
+_SETTING_KINDS = {
+    "receiver": "Notification receiver",
+    "issuer": "Issuer",
+    "dns_credentials": "DNS credentials",
+    "team": "Team",
+}
 _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
 
 
@@ -56,7 +61,7 @@ class AccessHistory:
             self.owner_by_token.setdefault(entry.object, entry.owner)
         if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
             self._requested_by_token[entry.actor.removeprefix("token ")].add(entry.object)
-        setting = _identify_setting(entry, "delete")
+        setting = _identify_setting(entry, "delete") or _identify_setting(entry, "remove")
         if setting is not None and entry.status < 400:
             self._deleted_settings.add(setting)
         if self.person is not None and self.person.has_actor_name(format_actor_name(entry.actor, entry.purpose)):

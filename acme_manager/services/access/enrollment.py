@@ -24,6 +24,7 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
 from acme_manager.domain.refs import Ref
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import (
     AcmeManagerError,
@@ -317,7 +318,9 @@ class HostTokenBinder:
 
         Call this before storing a certificate under an unused ID. Raises StorageUnavailable, StorageDenied.
         """
-        bound_tokens = self.deps.state.token_index.list_tokens_of_certificate(new_certificate.key)
+        bound_tokens = await self.deps.references.find_records(
+            Relation.TOKEN_BOUND_TO_CERTIFICATE, new_certificate.key, self.deps.state.tokens
+        )
         async for token in CooperativeIterator(bound_tokens):
             is_replacement = token.with_certificates(()).write_access.covers(new_certificate)
             with suppress(TokenNotFound, StaleVersion):

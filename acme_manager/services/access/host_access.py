@@ -117,7 +117,7 @@ class HostAccessInspector:
         )
         for host_token in tokens:
             if host_token.token.host:  # includes certificates that a compromised host omits from its report
-                keys.update(host_token.token.certificates)
+                keys.update(self._list_bound_keys(host_token.token))
         found = await map_concurrently(
             self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
         )
@@ -132,6 +132,13 @@ class HostAccessInspector:
         ]
         pending_csrs = await self._list_pending_csrs(report, keys)
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
+
+    def _list_bound_keys(self, token: Token) -> list[str]:
+        """Return the keys of a token's certificates, except for keys that an unrelated certificate has taken."""
+        current = {key: self.deps.state.certificates.get(key) for key in token.certificates}
+        return [
+            key for key, certificate in current.items() if certificate is None or token.write_access.covers(certificate)
+        ]
 
     async def _list_pending_csrs(self, report: HostReport, certificate_keys: set[str]) -> list[CertificateId]:
         """Return the IDs of the pending CSRs whose keys the host may have.

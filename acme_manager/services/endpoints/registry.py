@@ -91,11 +91,6 @@ class EndpointRegistry:
         self.endpoints.add_listener(self._update_status)
         self.states.add_listener(self._update_status)
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether all stored endpoints and their results could be read."""
-        return self.settings.is_complete and self.results.is_complete
-
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each managed certificate whose endpoints change, while the block runs."""
         return temporarily_append(listener, self._certificate_listeners)

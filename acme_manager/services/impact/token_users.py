@@ -100,7 +100,8 @@ class TokenUserFinder:
         """Return the host for which a token was created, unless a report says more."""
         if self._has_reporting_host(token):
             return []
-        certificates = filter(None, map(self.deps.state.certificates.get, token.certificates))
+        bound = filter(None, map(self.deps.state.certificates.get, token.certificates))
+        certificates = filter(token.write_access.covers, bound)
         expiries = [validity.end for validity in map(get_validity_period, certificates) if validity]
         dependent = Dependent(
             kind=DependentKind.HOST,

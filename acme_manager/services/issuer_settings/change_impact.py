@@ -166,19 +166,12 @@ class SettingsImpactAnalyzer:
     async def describe_takeovers(self, issuer_names: Collection[str]) -> dict[str, str]:
         """Return a warning for each new issuer that would renew the certificates of a deleted issuer, by name."""
         new_names = set(issuer_names).difference(self._deps.context.settings.config.issuers)
-        if not new_names:
-            return {}
-        state = self._deps.state
-        state.require_loaded()
-        certificates_by_issuer: dict[str, list[Certificate]] = {}
-        async for certificate in state.certificates.iter_records_cooperatively():
-            issuer = state.get_renewal_issuer(certificate)
-            if issuer in new_names:
-                certificates_by_issuer.setdefault(issuer, []).append(certificate)
+        certificates_by_issuer = {name: await self._list_renewed_by(name) for name in sorted(new_names)}
         return {
             name: f"'{name}' will renew the certificates of an earlier issuer with this name: {_format_keys(adopted)}. "
             "The server can't test whether the CA and the role are the same. If not, clients may reject the renewals."
             for name, adopted in certificates_by_issuer.items()
+            if adopted
         }
 
     async def _find_risks(

@@ -17,6 +17,7 @@ from acme_manager.config.model import Config, DnsCredentials, IssuerConfig
 from acme_manager.domain.access.restrictions import lists_issuer_literally
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref, generate_uid, resolve_uid
+from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -67,6 +68,7 @@ IDENTITIES = Declaration[Identity](
     layout=RecordPerKey(),
     sharing=ShareValues("object-identity/"),
     retention=Retention("Permanently"),
+    references=HISTORY,
     first_format=formats.OBJECT_IDENTITIES,
     label=lambda _key, identity: f"{identity.kind} {identity.name}",
     list_parts=lambda identity: (

@@ -24,14 +24,13 @@ class _IndexedToken(msgspec.Struct, frozen=True):
 
 
 class TokenIndex:
-    """Finds tokens by owner, expiry, certificate, host and kind. Follows the table of tokens."""
+    """Finds tokens by owner, expiry, host and kind. Follows the table of tokens."""
 
     def __init__(self, tokens: ObservableTable[Token]) -> None:
         self._tokens = tokens
         self._indexed: dict[str, _IndexedToken] = {}
         self._by_owner = SortedGroups(_place_by_owner)
         self._by_expiry = SortedGroups(_place_by_expiry)
-        self._by_certificate = SortedGroups(_place_by_certificate)
         self._by_host = SortedGroups(_place_by_host)
         self._secret_hashes = Counter[str]()
         self._pattern_counts = Counter[str]()  # by owner
@@ -56,10 +55,6 @@ class TokenIndex:
     def list_tokens_of_owner(self, owner: str) -> Sequence[Token]:
         """Return an owner's tokens, in no particular order."""
         return [indexed.token for indexed in self._by_owner.get(owner)]
-
-    def list_tokens_of_certificate(self, certificate_key: str) -> Sequence[Token]:
-        """Return the tokens that are bound to a certificate, sorted by ID."""
-        return [indexed.token for indexed in self._by_certificate.get(certificate_key)]
 
     def list_tokens_of_host(self, host: str) -> Sequence[Token]:
         """Return the tokens of all owners that were created for a host name, sorted by ID."""
@@ -106,7 +101,7 @@ class TokenIndex:
             self._update_counts(token, 1)
         if old is not None:
             self._update_counts(old.token, -1)
-        for groups in (self._by_owner, self._by_expiry, self._by_certificate, self._by_host):
+        for groups in (self._by_owner, self._by_expiry, self._by_host):
             groups.replace(old, new)
 
     def _update_counts(self, token: Token, sign: int) -> None:
@@ -134,10 +129,6 @@ def _place_by_owner(indexed: _IndexedToken) -> Mapping[str, object]:
 
 def _place_by_expiry(indexed: _IndexedToken) -> Mapping[None, object]:
     return {None: (indexed.expires_at, indexed.id)}
-
-
-def _place_by_certificate(indexed: _IndexedToken) -> Mapping[str, object]:
-    return dict.fromkeys(indexed.token.certificates, indexed.id)
 
 
 def _place_by_host(indexed: _IndexedToken) -> Mapping[str, object]:

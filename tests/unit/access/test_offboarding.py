@@ -496,3 +496,15 @@ async def test_offboarding_page_lists_the_settings_that_a_person_has_saved(monke
         page = await (await administrator(site.api)).get("user-offboard?user=ann")
     assert "Issuer: ca" in page.id("changed-settings").text
     assert "Notification receiver: <chat>" in page.id("changed-settings").text
+
+
+async def test_review_lists_a_team_whose_contact_the_person_has_changed():
+    async with open_site() as site:
+        browser = site.browsers["ann"]
+        await browser.submit(
+            (await browser.get(f"team-details?owner={TEAM}")).form("team-contact"), contact="ann@home.example"
+        )
+        review = await site.administer("GET", "/access-review?user=ann")
+        assert review["changed_settings"] == [{"kind": "Team", "name": TEAM}]
+        await site.delete_team()
+        assert (await site.administer("GET", "/access-review?user=ann"))["changed_settings"] == []

@@ -4,12 +4,34 @@ from __future__ import annotations
 
 import json
 
+from acme_manager.dns.lookup import DnsLookup
+from acme_manager.dns.propagation import DnsPropagationChecker
+from acme_manager.errors import DnsFailed
 from tests.unit.api.world import ADMIN
+from tests.unit.dns.fakes import MemoryProvider
+from tests.unit.dns.samples import OFFLINE
 
 SECRET = "aGlkZGVuLXNlY3JldA00"
+WRONG_SECRET = SECRET.swapcase()
 CA = {"ca_dir_url": "https://stored.test/dir"}
 FIELDS = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key"}
 DNS = {"provider": "rfc2136", "zones": ["example.com"], "fields": FIELDS | {"RFC2136_TSIG_SECRET": SECRET}}
+
+
+def use_memory_dns(deps):
+    """Give a node with a `MemoryLookup` the real selection of DNS credentials, whose providers write to memory."""
+    deps.solvers.lookup.get_query_settings = DnsLookup(OFFLINE).get_query_settings
+
+    class SolversWithMemoryProvider(type(deps.solvers)):
+        async def create_provider_for_binding(self, binding):
+            await super().create_provider_for_binding(binding)
+            if self._credentials[binding.credentials].env["RFC2136_TSIG_SECRET"] == WRONG_SECRET:
+                raise DnsFailed("the secret is wrong", cause="credentials")
+            return MemoryProvider()
+
+    deps.solvers.__class__ = SolversWithMemoryProvider
+    deps.solvers.propagation = DnsPropagationChecker(DnsLookup(OFFLINE))
+    deps.issuers._dns_solver = deps.solvers.create_solver
 
 
 async def send(api, request, status, body=None):

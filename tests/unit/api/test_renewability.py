@@ -11,44 +11,28 @@ import pytest
 import trio.testing
 
 from acme_manager.config.known_cas import KNOWN_CAS
-from acme_manager.dns.lookup import DnsLookup
-from acme_manager.dns.propagation import DnsPropagationChecker
 from acme_manager.domain.alerts.runbook import build_runbook_link
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccountRefused, AcmeManagerError, DnsFailed
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.dns import MemoryLookup
-from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
+from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, WRONG_SECRET, send, use_memory_dns
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.dns.samples import OFFLINE
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 from tests.unit.web.setup_forms import SECRET_INPUT, fill_in
 
 ZONES = ["example.com", "example.org", "example.net"]
 DELEGATION = "_acme-challenge.delegated.test CNAME"
-WRONG_SECRET = SECRET.swapcase()
 
 
 @asynccontextmanager
 async def open_api_with_dns():
     """Open a node with the real selection of DNS credentials, the issuer `ca`, and credentials for all zones."""
     lookup = MemoryLookup({DELEGATION: ["delegated.example.net"]}, ZONES)
-    lookup.get_query_settings = DnsLookup(OFFLINE).get_query_settings
     async with open_api(lookup=lookup) as api:
         deps = api.world.base
-
-        class SolversWithMemoryProvider(type(deps.solvers)):
-            async def create_provider_for_binding(self, binding):
-                await super().create_provider_for_binding(binding)
-                if self._credentials[binding.credentials].env["RFC2136_TSIG_SECRET"] == WRONG_SECRET:
-                    raise DnsFailed("the secret is wrong", cause="credentials")
-                return MemoryProvider()
-
-        deps.solvers.__class__ = SolversWithMemoryProvider
-        deps.solvers.propagation = DnsPropagationChecker(DnsLookup(OFFLINE))
-        deps.issuers._dns_solver = deps.solvers.create_solver
+        use_memory_dns(deps)
         await send(api, "PUT /dns/credentials/zone", 201, DNS | {"zones": ZONES})
         await send(api, "PUT /issuers/ca", 201, CA)
         async with run_in_background(deps.renewability.run_forever):

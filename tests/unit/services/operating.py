@@ -56,6 +56,19 @@ class Operating:
         return operation.state.value, await self.renewing.world.operations.get_progress(operation)
 
 
+def make_runner(world, renewals, registry) -> BulkOperationRunner:
+    return BulkOperationRunner(
+        deps=world.base,
+        lifecycle=world.services.certificates,
+        operations=world.operations,
+        open_orders=world.issuing.open_orders,
+        renewals=renewals,
+        revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services.certificates),
+        reports=world.services.activity.reports,
+        progress_gauge=BulkOperationRunner.register_progress_gauge(registry),
+    )
+
+
 @asynccontextmanager
 async def open_operating(*, run: bool = True, hosts_known: bool = True, **options: Any) -> AsyncIterator[Operating]:
     """With `run`, renewals and operations are carried out for the length of the block.
@@ -67,16 +80,7 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
         if hosts_known:
             with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
                 pass
-        runner = BulkOperationRunner(
-            deps=world.base,
-            lifecycle=world.services.certificates,
-            operations=world.operations,
-            open_orders=world.issuing.open_orders,
-            renewals=renewing.renewals,
-            revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services.certificates),
-            reports=world.services.activity.reports,
-            progress_gauge=BulkOperationRunner.register_progress_gauge(renewing.registry),
-        )
+        runner = make_runner(world, renewing.renewals, renewing.registry)
         leading = WorkerGroup(renewing.metrics, leader_only=True)
         work = leading.make_periodic_loop(60.0, "operations", runner.check_open_operations, runner.wakeup)
         carry_out = wrap_loop_in_context(runner.run_during_leader_term, work)

@@ -18,7 +18,7 @@ async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
         for mistake in ({"certificates": "www, ww"}, {"username": "bob"}, {"domains": "*"}, {"scope": "create"}):
             assert list((await admin.submit(page.form("token-create"), **mistake)).wrong()) == ["certificates"]
         await admin.submit(page.form("token-create"))
-        (token,) = api.world.state.token_index.list_tokens_of_certificate(chosen.key)
+        (token,) = [token for token in api.world.state.tokens.records() if chosen.key in token.certificates]
         assert token.read_access.covers(replace(chosen, san="new.example.com"))
         assert not token.read_access.covers(replace(chosen, name="other"))
 

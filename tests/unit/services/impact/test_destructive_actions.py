@@ -1,0 +1,276 @@
+"""Performs each destructive action on a generated installation. The preview must have named everything that broke.
+
+The observer knows neither the index nor the effects: it repeats the requests of each client, and asks the CA.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from contextlib import asynccontextmanager
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import trio
+from prometheus_client import CollectorRegistry
+
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.relations import Relation
+from acme_manager.errors import AcmeManagerError
+from acme_manager.services.activity.host_report_record import HOST_REPORTS
+from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.impact.effects import ACTIONS
+from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from tests.fakes.dns import MemoryLookup
+from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.api.issuer_settings import CA, DNS, use_memory_dns
+from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.operating import make_runner
+from tests.unit.services.world import ALICE, certificate_params, token_params
+
+NAMES = ("www", "mail")
+WWW = {"certificates": ["alice/www"]}
+
+
+class Installation:
+    """A team with its clients. Each probe tells whether the thing with that name still works."""
+
+    def __init__(self, server, rng):
+        self.server = server
+        self.world = server.world
+        self.rng = rng
+        self.probes = {}
+        self.token_ids = []
+
+    async def request(self, route, body=None, headers=ADMIN):
+        method, path = route.split()
+        return await self.server.http.open(f"/api/v1{path}", method=method, json=body, headers=headers)
+
+    async def send(self, route, body=None, headers=ADMIN):
+        response = await self.request(route, body, headers)
+        assert response.status_code < 300, await response.get_data(as_text=True)
+        return await response.get_json(silent=True)
+
+    async def succeeds(self, route, body=None, headers=ADMIN):
+        return (await self.request(route, body, headers)).status_code < 300
+
+    async def create_token(self, purpose="", **rights):
+        params = token_params(username="alice", scope=("create", "read"), purpose=purpose, **rights)
+        token, bearer = await self.world.tokens.create_token(
+            params, origin=CredentialOrigin.for_administrator("oidc ann")
+        )
+        self.token_ids.append(token.id)
+        return token, {"Authorization": f"Bearer {bearer}", "User-Agent": purpose or "agent"}
+
+    async def populate(self):
+        await self.send("PUT /dns/credentials/zone", DNS | {"zones": ["example.com"]})
+        await self.send("PUT /issuers/ca", CA)
+        await self.send("PUT /team/alice", {})
+        await self.send("PUT /team/security", {"protected_names": ["pay.example.com"]})
+        for name in NAMES:
+            await self.add_certificate(name, "ca" if name == "www" else self.rng.choice(["ca", "test"]))
+        agents = [await self.create_token() for _ in range(2)]
+        for number in range(3):
+            name = self.rng.choice(NAMES) if number else "www"
+            await self.add_host(f"host-{number}", name, self.rng.choice(agents)[1])
+            if not number or self.rng.random() < 0.3:
+                await self.send("POST /certificate/renew?owner=alice", {"name": name})
+        for name in NAMES:
+            _, headers = await self.create_token(f"script-{name}")
+            await self.download(f"script-{name}", name, headers)
+        await self.add_acme_client()
+        token, headers = await self.create_token(issuers=("ca",))
+        self.probes[token.id] = partial(self.has_issuer, headers)
+        approval = {"issuer": "ca", "domain": "pay.example.com"}
+        await self.send("POST /approvals", approval, headers)
+        self.probes["pay.example.com"] = partial(self.send, "GET /approvals")
+        await self.world.services.activity.fetches.flush()
+
+    async def add_certificate(self, name, issuer):
+        domain = f"*.{name}.example.com" if issuer == "ca" else f"{name}.example.com"
+        await self.send("POST /certificate?owner=alice", {"issuer": issuer, "domain": domain, "name": name})
+        certificate = self.world.state.certificates.get(f"alice/{name}")
+        self.probes[certificate.key] = partial(self.can_renew, certificate)
+        endpoint = MonitoredEndpoint(owner="alice", host=f"{name}.test", port=443, certificate=certificate.key)
+        await self.world.services.endpoints.store.save("alice", [endpoint])
+        self.probes[endpoint.title] = partial(self.succeeds, f"GET /certificate/{name}?owner=alice")
+
+    async def add_host(self, host, name, headers):
+        record = await self.download(host, name, headers)
+        installed = {key: record[key] for key in ("name", "serial", "fingerprint")}
+        await self.send("POST /certificate/report", {"host": host, "certificates": [installed]}, headers)
+
+    async def download(self, client, name, headers):
+        record = await self.send(f"GET /certificate/{name}", headers=headers)
+
+        async def has_renewed_certificate():
+            response = await self.request(f"GET /certificate/{name}", headers=headers)
+            is_renewed = response.status_code == 200 and (await response.get_json())["serial"] != self.serials[name]
+            return is_renewed and not self.world.ca.has_revoked(record["cert"])
+
+        self.probes[client] = has_renewed_certificate
+        return record
+
+    async def add_acme_client(self):
+        token, _ = await self.create_token(domains=("*.example.com",))
+        client = self.server.client()
+        await client.register(await self.server.eab(token))
+        _, chain = await client.certificate("caddy.example.com", issuer="ca")
+
+        async def can_order():
+            response, _ = await client.order("caddy.example.com", issuer="ca")
+            return response.status_code == 201 and not self.world.ca.has_revoked(chain)
+
+        self.probes["caddy.example.com"] = can_order
+
+    async def has_issuer(self, headers):
+        return await self.succeeds("GET /whoami", headers=headers) and await self.succeeds("GET /issuers/ca")
+
+    async def can_renew(self, certificate):
+        try:
+            await self.world.certificates.renew(certificate.id, "test", quiet=True)
+        except AcmeManagerError:
+            return False
+        return True
+
+    async def list_broken(self):
+        """Renew the certificates, whose probes come first, and then let each client get the new version."""
+        self.serials = {certificate.name: certificate.serial for certificate in self.world.state.certificates.records()}
+        return {name for name, probe in self.probes.items() if not await probe()}
+
+    async def preview(self, action, objects):
+        return await self.send("POST /impact", {"action": action, **objects})
+
+
+async def change_object(action, objects, route, body, site):
+    preview = await site.preview(action, objects)
+    await site.send(route, body)
+    return preview
+
+
+async def change_tokens(action, route, site):
+    token_ids = site.rng.sample(site.token_ids, 4)
+    preview = await site.preview(action, {"tokens": token_ids})
+    for token_id in token_ids:
+        await site.send(route.format(token_id), {} if action == "replace" else None)
+    return preview
+
+
+async def use_own_preview(route, body, site):
+    preview = await site.send(route, {**body, "preview": True})
+    await site.send(route, body)
+    return preview
+
+
+async def offboard(site):
+    review = await site.send("GET /access-review?user=ann")
+    await site.send("POST /users/offboard", {"user": "ann", "in_use": "end"})
+    return [token for token in review["tokens"] if token["in_use"]], review["acme_accounts"]
+
+
+LOCK_OUT = {"owner": "alice", "host": "host-0", "revoke_shared_tokens": True}
+PERFORMERS = {
+    "delete certificate": partial(change_object, "delete", WWW, "DELETE /certificate/www?owner=alice", None),
+    "revoke certificate": partial(
+        change_object, "revoke", WWW, "DELETE /certificate/www?owner=alice&revoke=true", None
+    ),
+    "revoke_earlier certificate": partial(
+        change_object, "revoke_earlier", WWW, "POST /certificate/revoke-earlier?owner=alice", {"name": "www"}
+    ),
+    "replace certificate": partial(
+        change_object, "replace", WWW, "POST /certificate/replace-key", {"owner": "alice", "name": "www"}
+    ),
+    "revoke in bulk": partial(use_own_preview, "POST /operations/revoke", {"names": ["www", "caddy.example.com"]}),
+    "delete token": partial(change_tokens, "delete", "DELETE /token/{}"),
+    "revoke token": partial(change_tokens, "revoke", "DELETE /token/{}"),
+    "replace token": partial(change_tokens, "replace", "POST /token/{}/rotate"),
+    "delete team": partial(
+        change_object, "delete", {"teams": ["alice"]}, "DELETE /team/alice?revoke_tokens=true", None
+    ),
+    "delete issuer": partial(change_object, "delete", {"issuers": ["ca"]}, "DELETE /issuers/ca?force=true", None),
+    "delete dns-credentials": partial(
+        change_object, "delete", {"dns_credentials": ["zone"]}, "DELETE /dns/credentials/zone?force=true", None
+    ),
+    "revoke host": partial(use_own_preview, "POST /hosts/lock-out", LOCK_OUT),
+    "revoke user": offboard,
+}
+
+
+@asynccontextmanager
+async def open_installation(seed):
+    async with open_acme_test_server(lookup=MemoryLookup({}, ["example.com"])) as server:
+        deps = server.world.base
+        use_memory_dns(deps)
+        test_issuer = ConfiguredIssuer(deps.context.settings.issuers["test"], server.world.ca)  # with HTTP-01
+        deps.issuers.replace_all({"test": test_issuer})
+        with server.world.services.activity.reports.subscribed():
+            site = Installation(server, random.Random(seed))
+            await site.populate()
+            yield site
+
+
+async def finish_bulk_revocations(world):
+    """Run the revocations. A key replacement takes effect with the observer's renewal."""
+    with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
+        pass
+    idle_renewals = SimpleNamespace(is_running=True, is_ari_refresh_pending=lambda _: False)
+    runner = make_runner(world, idle_renewals, CollectorRegistry())
+    with trio.fail_after(30):
+        async with runner.run_during_leader_term():
+            while any(map(world.state.is_scheduled_for_revocation, world.state.certificates.records())):
+                await runner.check_open_operations()
+                await trio.sleep(0.01)
+
+
+async def list_unannounced_damage(action, seed):
+    async with open_installation(f"{action} {seed}") as site:
+        preview = json.dumps(await PERFORMERS[action](site))
+        await finish_bulk_revocations(site.world)
+        broken = await site.list_broken()
+    assert broken
+    return {name for name in broken if name not in preview}
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
+@pytest.mark.parametrize("action", PERFORMERS)
+async def test_preview_names_everything_that_breaks(action, seed):
+    assert await list_unannounced_damage(action, seed) == set()
+
+
+async def test_observer_notices_a_missing_relation(monkeypatch):
+    monkeypatch.setitem(HOST_REPORTS.references, Relation.HOST_HAS_CERTIFICATE, lambda _key, _host: ())
+    assert "host-0" in await list_unannounced_damage("delete certificate", 0)
+
+
+def test_every_action_is_performed():
+    declared = {f"{action} {kind}" for kind, actions in ACTIONS.items() for action in actions}
+    # An offboarding ends accounts. Retiring a root needs a private CA, so an integration test covers it.
+    assert declared - PERFORMERS.keys() == {"revoke acme-account", "retire certificate"}
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_lock_out_spares_an_unrelated_certificate_with_the_id_of_a_bound_certificate(is_replaced):
+    async with open_api() as api:
+        bound = (await api.world.certificates.request(ALICE, certificate_params(name="www"))).certificate
+        params = token_params(username="alice", domains=(bound.domain,))
+        _, bearer = await api.world.tokens.create_token(params, (bound.ref,), host="web")
+        await api.client.post(
+            "/api/v1/certificate/report", json={"host": "web"}, headers={"Authorization": f"Bearer {bearer}"}
+        )
+        if is_replaced:
+            await api.client.delete("/api/v1/certificate/www?owner=alice", headers=ADMIN)
+            await api.world.certificates.request(ALICE, certificate_params(name="www", domain="other.example"))
+        plan = await api.services.host_access.plan_lock_out("alice", "web")
+    assert [used.certificate.domain for used in plan.certificates] == ([] if is_replaced else [bound.domain])
+
+
+async def test_offboarding_hands_over_the_token_of_a_script():
+    async with open_installation(0) as site:
+        assert await site.list_broken() == set()
+        unused, _ = await site.create_token()
+        result = await site.send("POST /users/offboard", {"user": "ann", "in_use": "hand_over"})
+    scripts = {token["id"] for token in result["review"]["tokens"] if token["label"].startswith("script")}
+    assert len(scripts & set(result["handed_over"])) == len(NAMES)
+    assert unused.id in result["ended"]
