@@ -251,7 +251,7 @@ class AcmeClientAccountStore:
     def list_active_accounts(self, token_id: str) -> list[AcmeAccount]:
         """Return a token's accounts that are neither deactivated nor ended, the latest first."""
         accounts = filter(None, map(self._get_account, self.get_accounts_of_token(token_id)))
-        return sorted(filter(self._is_active, accounts), key=lambda account: (-account.created_at, account.id))
+        return sorted(filter(self._is_active, accounts), key=lambda account: -account.created_at)
 
     async def summarize_accounts(self, account_ids: Sequence[str]) -> list[AcmeAccountSummary]:
         """Return accounts from the shared map, with their certificates."""
@@ -324,7 +324,7 @@ class AcmeClientAccountStore:
             return
         unused = [
             account_id
-            for account_id in sorted(account_ids)
+            for account_id in tuple(account_ids)
             if not await self._references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account_id)
         ]
         if len(unused) < _MAX_UNUSED_ACCOUNTS_PER_TOKEN:

@@ -31,7 +31,7 @@ class RelationIndex(Generic[T]):
     def __init__(self, source: ReferenceSource[T], list_names: Callable[[str, T], Iterable[str]]) -> None:
         self.source = source
         self._list_names = list_names
-        self._keys_by_name: dict[str, set[str]] = {}
+        self._keys_by_name: dict[str, dict[str, None]] = {}  # sets that keep their order
         self._names_by_key: dict[str, tuple[str, ...]] = {}
         self._unindexed_keys: list[str] | None = None  # None until the first use
 
@@ -42,7 +42,7 @@ class RelationIndex(Generic[T]):
 
     def get_keys(self, name: str) -> AbstractSet[str]:
         """Return the keys of the records that refer to a name. Don't keep the result across a checkpoint."""
-        return self._keys_by_name.get(name, frozenset())
+        return self._keys_by_name.get(name, {}).keys()
 
     @property
     def is_built(self) -> bool:
@@ -60,7 +60,7 @@ class RelationIndex(Generic[T]):
 
     def _update(self, key: str) -> None:
         for name in self._names_by_key.pop(key, ()):
-            self._keys_by_name[name].remove(key)
+            del self._keys_by_name[name][key]
             if not self._keys_by_name[name]:
                 del self._keys_by_name[name]
         record = self.source.table.get(key)
@@ -68,7 +68,7 @@ class RelationIndex(Generic[T]):
         if names:
             self._names_by_key[key] = names
         for name in names:
-            self._keys_by_name.setdefault(name, set()).add(key)
+            self._keys_by_name.setdefault(name, {})[key] = None
 
 
 class ReferenceIndex:
