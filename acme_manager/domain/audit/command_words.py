@@ -59,4 +59,4 @@ def expand_action_filter(text: str) -> tuple[str, ...]:
     name = ".".join(text.replace("-", "_").split())
     group, dot, verb = name.partition(".")
     in_other_groups = (other + dot + verb for other in _GROUPS_BY_COMMAND_GROUP.get(group, ()))
-    return tuple(f"{action}." for action in (name, *in_other_groups, *_ACTIONS_BY_COMMAND.get(name, ())))
+    return tuple(f"{action}." for action in (text, name, *in_other_groups, *_ACTIONS_BY_COMMAND.get(name, ())))
