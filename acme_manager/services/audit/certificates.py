@@ -9,6 +9,7 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
+from typing import Any
 
 import attrs
 from msgspec.structs import replace
@@ -183,14 +184,14 @@ class CertificateAudit:
             "issuer": certificate.actual_issuer,
             "reason": reason,
         }
+        fields: dict[str, Any] = build_version_fields(certificate) | origin.to_entry_fields()
         return self.log.build_entry(
             id=derive_entry_id(action, *_identify_version(certificate)),
             action=action,
             subject=certificate,
             reason=reason,
             detail=describe_field_changes(None, detail_fields),
-            **build_version_fields(certificate),
-            **origin.to_entry_fields(),
+            **fields,
         )
 
 
