@@ -70,6 +70,10 @@ async def test_ca_revokes_the_named_certificate_or_all_versions(tmp_path: Path) 
             assert (again.status_code, leaf(again.json()) != leaf(made)) == (201, True)
             assert (await api.post("/api/v1/certificate/restore", json=request)).status_code == 409
             await api.delete("/api/v1/certificate/pebble/back.example.test?revoke=true")
+            assert await statuses(site, leaf(made), leaf(again.json())) == ["Valid", "Revoked"]
+            [deleted] = (await api.get("/api/v1/certificates/deleted?q=back")).json()
+            selection = request | {"deletion_id": deleted["deletion_id"]}
+            assert (await api.post("/api/v1/certificate/revoke-deleted", json=selection)).status_code == 204
             assert (await api.post("/api/v1/certificate/restore", json=request)).status_code == 404
             assert await statuses(site, leaf(made)) == ["Revoked"]
 

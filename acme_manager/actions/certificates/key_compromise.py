@@ -81,6 +81,11 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
             "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
         )
     await revoke_tokens_with_audit([used.token for used in plan.tokens], dismiss_hosts=False)
+    for used in plan.certificates:
+        if used.deletion_id:  # before a bulk operation occupies the ID
+            with suppress(CertificateNotFound):  # revoked by another request
+                deletion = current_services().certificates.deletion
+                await deletion.revoke_deleted(used.certificate.id, used.deletion_id, None, reason)
     revoked = [used.certificate for used in plan.certificates if not (used.needs_key_replacement or used.is_deleted)]
     replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
     operations = []
@@ -89,7 +94,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     if replaced:
         operations.append(await key_compromise.replace_keys(replaced, reason, describe_operation_creator()))
     for used in plan.certificates:
-        if used.is_deleted:  # bulk operations select only existing certificates
+        if used.is_deleted and not used.deletion_id:  # bulk operations select only existing certificates
             with suppress(CertificateNotFound):  # revoked by another request
                 await current_services().certificates.deletion.delete(used.certificate.id, revoke=True, reason=reason)
     for id in plan.pending_csrs:  # otherwise, a person would buy a certificate for the host's key

@@ -327,7 +327,7 @@ class _CertificateSelection:
 
     def __init__(self, former_keys: Mapping[str, Collection[str]]) -> None:
         self._former_keys = former_keys
-        self._keys = set[str]()
+        self._filters_by_key = defaultdict[str, list[CertificateAccessFilter]](list)
         self._filters: list[CertificateAccessFilter] = []
         self._filters_by_owner = defaultdict[str, PatternIndex[int]](PatternIndex)  # with positions in `_filters`
 
@@ -336,7 +336,8 @@ class _CertificateSelection:
         added = set[CertificateAccessFilter]()
         async for access in CooperativeIterator(filters):
             if access.keys:
-                self._keys.update(access.keys)
+                for key in access.keys:
+                    self._filters_by_key[key].append(access)
             elif access not in added:
                 added.add(access)
                 self._filters_by_owner[access.owner or ""].add(len(self._filters), access.domains or ("*",))
@@ -344,17 +345,20 @@ class _CertificateSelection:
 
     def list_owners(self) -> set[str]:
         """Return the owners of the certificates that may be included."""
-        owners = {*self._filters_by_owner, *map(_get_owner, self._keys)}
+        owners = {*self._filters_by_owner, *map(_get_owner, self._filters_by_key)}
         for key, former_keys in self._former_keys.items():
-            if any(former in self._keys or _get_owner(former) in self._filters_by_owner for former in former_keys):
+            if any(
+                former in self._filters_by_key or _get_owner(former) in self._filters_by_owner for former in former_keys
+            ):
                 owners.add(_get_owner(key))
         return owners - {""}
 
     def includes(self, certificate: Certificate) -> bool:
         """Return True if a filter covers the certificate under its current ID, or under a former ID."""
         for key in (certificate.key, *self._former_keys.get(certificate.key, ())):
-            if key in self._keys:
-                return True
+            for access in self._filters_by_key.get(key, ()):
+                if key != certificate.key or not access.uids or access.covers(certificate):
+                    return True
             owner = _get_owner(key)
             if owner not in self._filters_by_owner:
                 continue

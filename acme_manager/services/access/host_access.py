@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 import attrs
 
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import InvalidRequest, NotFound
@@ -41,6 +43,7 @@ class HostCertificate:
     certificate: Certificate
     shared_with: Sequence[str]
     is_deleted: bool
+    deletion_id: str = ""  # set if another certificate has taken the ID
 
     @property
     def needs_key_replacement(self) -> bool:
@@ -115,9 +118,14 @@ class HostAccessInspector:
             for certificate in self.deps.state.certificates.records_of_owner(owner)
             if certificate.fingerprint in fingerprints
         )
-        for host_token in tokens:
-            if host_token.token.host:  # includes certificates that a compromised host omits from its report
-                keys.update(self._list_bound_keys(host_token.token))
+        # The bindings include certificates that a compromised host omits from its report.
+        bindings = [used.token.write_access for used in tokens if used.token.host and used.token.certificates]
+        predecessors = await self._list_held_predecessors(report, keys, bindings)
+        for access in bindings:
+            for key in access.keys:
+                current = self.deps.state.certificates.get(key)
+                if current is None or access.covers(current):
+                    keys.add(key)
         found = await map_concurrently(
             self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
         )
@@ -130,6 +138,7 @@ class HostAccessInspector:
             for certificate in found
             if certificate is not None
         ]
+        certificates += predecessors
         pending_csrs = await self._list_pending_csrs(report, keys)
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
 
@@ -139,6 +148,26 @@ class HostAccessInspector:
         return [
             key for key, certificate in current.items() if certificate is None or token.write_access.covers(certificate)
         ]
+
+    async def _list_held_predecessors(
+        self, report: HostReport, reported_keys: set[str], bindings: Sequence[CertificateAccessFilter]
+    ) -> list[HostCertificate]:
+        """Return the valid deleted certificates that a host may have, and whose IDs other certificates have taken."""
+        keys = reported_keys.union(*(access.keys for access in bindings))
+        serials = {normalize_serial(installed.serial) for installed in report.report.certificates}
+        held = []
+        for current in filter(None, map(self.deps.state.certificates.get, sorted(keys))):
+            for archived in await self.revocations.archiver.archive.find(current.id):
+                deleted = archived.stored.certificate
+                is_valid = archived.expires_at is not None and archived.expires_at > self.deps.clock.now()
+                is_held = serials & archived.serials or any(access.covers(deleted) for access in bindings)
+                if is_valid and is_held and not (deleted.imported or archived.is_version_of(current)):
+                    held.append(
+                        HostCertificate(
+                            certificate=deleted, shared_with=[], is_deleted=True, deletion_id=archived.deletion_id
+                        )
+                    )
+        return held
 
     async def _list_pending_csrs(self, report: HostReport, certificate_keys: set[str]) -> list[CertificateId]:
         """Return the IDs of the pending CSRs whose keys the host may have.

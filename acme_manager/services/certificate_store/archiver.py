@@ -84,7 +84,10 @@ class CertificateArchiver:
     async def is_at_former_path(self, archived: ArchivedCertificate) -> bool:
         """Return True if a deleted certificate is still the newest version at its path."""
         newest = await self._find_soft_deleted_version(archived.stored.certificate.id)
-        return newest is not None and _is_version_of(archived, newest)
+        if newest is None or not _is_version_of(archived, newest):
+            return False
+        deletions = await self.archive.find(archived.stored.certificate.id)
+        return not deletions or deletions[0].deletion_id == archived.deletion_id
 
     def is_revoked(self, certificate: Certificate) -> bool:
         """Return True if this cluster is known to have revoked a certificate. Works on every node."""

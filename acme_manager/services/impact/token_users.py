@@ -100,7 +100,7 @@ class TokenUserFinder:
         """Return the host for which a token was created, unless a report says more."""
         if self._has_reporting_host(token):
             return []
-        bound = filter(None, map(self.deps.state.certificates.get, token.certificates))
+        bound = self.deps.state.access_index.find_accessible(token.write_access) if token.certificates else []
         certificates = filter(token.write_access.covers, bound)
         expiries = [validity.end for validity in map(get_validity_period, certificates) if validity]
         dependent = Dependent(

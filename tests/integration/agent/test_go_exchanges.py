@@ -31,7 +31,7 @@ ORDER = [
     "key_type", "profile", "updated_at", "deleted_at", "renewal_count", "name",
 ]
 # fmt: on
-OURS = ["issued_at", "issued_by", "leaf_sha256", "others", "still_valid", "ca"]  # which the Go original skips
+OURS = ["issued_at", "issued_by", "leaf_sha256", "others", "still_valid", "ca", "uid"]  # which the Go original skips
 ALWAYS = ["cert", "ca_issuer", "url"]
 PATH = "/api/v1/certificate"
 SECRET = "s3cret"

@@ -109,12 +109,11 @@ async def test_certificate_is_addressable_by_name() -> None:
 async def test_delete_accepts_all_spellings_of_revoke() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
-        # The counts include the earlier versions.
         for query, revoked in (
             ("", 0),
             ("?revoke=0", 0),
-            ("?revoke=True", 3),
-            ("?revoke=1", 4),
+            ("?revoke=True", 1),
+            ("?revoke=1", 2),
         ):
             assert (await client.post(PATH, json=REQUEST_BODY, headers=caller)).status_code == 201
             refused = await client.delete(f"{PATH}/test/example.com?revoke=ture", headers=caller)

@@ -15,7 +15,7 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
 
@@ -229,6 +229,23 @@ async def test_host_and_install_command_apply_to_a_replacement_from_the_same_iss
         assert (await join(api, code, "web-2"))[1]["token"]
         await edit(api, "other.example", name="shop")
         assert await list_visible_domains(api, enrollment["token"]) == {"other.example"}
+
+
+async def test_lock_out_revokes_the_deleted_certificate_of_a_host_and_spares_its_successor() -> None:
+    async with open_api() as api:
+        held = await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        _, enrollment = await join(api, await create_enrollment_code(api))
+        headers = {"Authorization": f"Bearer {enrollment['token']}"}
+        report = {"host": "web-1", "version": "1", "certificates": []}
+        await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
+        await api.world.removal.delete(held.certificate.id, revoke=False)
+        await api.world.certificates.request(ALICE, certificate_params(name="shop", domain="other.example"))
+        response = await api.client.post(
+            "/api/v1/hosts/lock-out", json={"owner": "alice", "host": "web-1"}, headers=ADMIN
+        )
+        assert response.status_code < 300, await response.get_data()
+        assert [cert for cert, _ in api.world.ca.revoked] == [held.cert]
+        assert not api.world.state.open_operations
 
 
 async def test_previous_release_token_follows_its_original_certificates() -> None:
