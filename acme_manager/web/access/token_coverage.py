@@ -12,6 +12,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.patterns import list_unmatched_names
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.refs import Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -64,8 +65,8 @@ async def compute_token_coverage(access: CertificateAccessFilter) -> TokenCovera
     )
 
 
-def restrict_to_chosen_certificates(params: TokenParams, choices: Sequence[str]) -> tuple[TokenParams, tuple[str, ...]]:
-    """Return a new token with the patterns of the chosen certificates, and their keys. Raises InvalidRequest."""
+def restrict_to_chosen_certificates(params: TokenParams, choices: Sequence[str]) -> tuple[TokenParams, tuple[Ref, ...]]:
+    """Return a new token with the patterns of the chosen certificates, and their refs. Raises InvalidRequest."""
     if not choices:
         return params, ()
     if params.domains or params.issuers:
@@ -89,4 +90,5 @@ def restrict_to_chosen_certificates(params: TokenParams, choices: Sequence[str])
     patterns = [build_token_patterns(certificate) for certificate in chosen]
     domains = tuple(dict.fromkeys(name for names, _ in patterns for name in names))
     issuers = tuple(dict.fromkeys(certificate.issuer for certificate in chosen))
-    return attrs.evolve(params, domains=domains, issuers=issuers), keys
+    refs = {certificate.key: certificate.ref for certificate in chosen}
+    return attrs.evolve(params, domains=domains, issuers=issuers), tuple(refs[key] for key in keys)

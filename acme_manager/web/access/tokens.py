@@ -95,8 +95,8 @@ async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_token_manager(viewer.owner)
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
-    params, certificate_keys = restrict_to_chosen_certificates(params, _parse_chosen_certificates(form))
-    token, bearer = await current_services().access.tokens.create_token(params, certificate_keys, origin=viewer.origin)
+    params, certificate_refs = restrict_to_chosen_certificates(params, _parse_chosen_certificates(form))
+    token, bearer = await current_services().access.tokens.create_token(params, certificate_refs, origin=viewer.origin)
     audit_token_change(token)
     return await _render_new_secret_page(
         viewer,

@@ -122,8 +122,6 @@ class Site:
             await self.log_in(name)
 
     async def prepare(self):
-        for part in self.parts:
-            await part.prepare()
         await self.save_team()
         await self.administer("PUT", "/team/security", {"protected_names": [PROTECTED_CERTIFICATE["domain"]]})
         agent_request = {**AGENT_CERTIFICATE, "csr": csr_for(AGENT_CERTIFICATE["domain"])}

@@ -23,7 +23,11 @@ async def test_credentials_obtain_exactly_what_the_model_allows(seed):
         storage = site.storage
         async with open_acme_test_server(serve=False, storage=storage) as acme_site:
             await site.connect(acme_site)
-            await (site.prepare() if steps_left == STEPS else site.review_restore())
+            if steps_left == STEPS:
+                for model in (*site.parts, site):
+                    await model.prepare()
+            else:
+                await site.review_restore()
             while steps_left and site.storage is storage:
                 await site.check_all_credentials()
                 for part in site.parts:

@@ -120,7 +120,9 @@ async def test_prune_deletes_only_what_the_format_describes():
         await site.apply(FILE)
         unnamed, _ = await site.services.access.tokens.create_token(token_params(username="shop", duration="1d"))
         in_use, bearer = await site.services.access.tokens.create_token(token_params(token_name="operator"))
-        host, _ = await site.services.access.tokens.create_token(token_params(token_name="host"), ("bob/a",))
+        host, _ = await site.services.access.tokens.create_token(
+            token_params(token_name="host"), (Certificate(owner="bob", name="a").ref,)
+        )
         foreign = [
             Certificate(
                 owner="shop", name="agent", issuer="test", domain="a.example", quoted_csr=encode_quoted_text("x")

@@ -10,6 +10,7 @@ from acme_manager.admin_cli.declarative import server_check
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.sources import read_declarations
 from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.domain.certificates.certificate import Certificate
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.services.world import token_params
 
@@ -111,7 +112,9 @@ async def test_no_token_outlives_its_pruned_team():
     async with open_site() as site:
         await site.apply(describe_team("web", "ci"))
         unnamed, _ = await site.services.access.tokens.create_token(token_params(username="web"))
-        host, _ = await site.services.access.tokens.create_token(token_params(username="web"), ("web/a",))
+        host, _ = await site.services.access.tokens.create_token(
+            token_params(username="web"), (Certificate(owner="web", name="a").ref,)
+        )
         declared_token = describe_team("web", "ci").replace("[{owner: web}]", "[]")
         refused = await site.run("apply", declared_token, "--prune", "--yes")
         assert refused.exit_code == 2

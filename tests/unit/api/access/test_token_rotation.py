@@ -7,6 +7,7 @@ import pytest
 
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, token_to_storage_record
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.audit.helpers import audited, entries
@@ -56,7 +57,9 @@ async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
         tokens = api.services.access.tokens
-        _, first = await tokens.create_token(RESTRICTED, ("bob/test/example.com",))
+        _, first = await tokens.create_token(
+            RESTRICTED, (Certificate(owner="bob", issuer="test", domain="example.com").ref,)
+        )
         clock.at += timedelta(days=50)
         before, renewed = await tokens.renew_token(first)
         clock.at += timedelta(days=10)

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import Conflict
 from acme_manager.services.access import token_quota
 from tests.unit.services.world import open_world, token_params
@@ -53,4 +54,6 @@ async def test_long_patterns_count_more_and_names_of_hosts_are_free(monkeypatch:
         with pytest.raises(Conflict, match="token patterns per owner"):
             await world.tokens.create_token(token_params(issuers=("x" * 200,)))
         await world.tokens.create_token(token_params(domains=NAMES))
-        await world.tokens.create_token(token_params(domains=NAMES), ("bob/test/a.example",), host="web1")
+        await world.tokens.create_token(
+            token_params(domains=NAMES), (Certificate(owner="bob", issuer="test", domain="a.example").ref,), host="web1"
+        )
