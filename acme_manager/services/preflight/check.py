@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 import attrs
+import msgspec
 import structlog
 import trio
 from msgspec.structs import replace
@@ -337,10 +338,11 @@ class PreflightChecker:
         )
         tokens = CooperativeIterator(self.deps.state.token_index.list_tokens_of_owner(existing.owner))
         readers = [token async for token in tokens if Scope.READ in token.scope and token.read_access.covers(existing)]
+        edited = msgspec.structs.replace(request.certificate, uid=existing.uid)  # a request has no UID
         left_out = [
             token.token_name or token.purpose or token.id
             async for token in CooperativeIterator(readers)
-            if not token.read_access.covers(request.certificate)
+            if not token.read_access.covers(edited)
         ]
         if not left_out:
             return [update]
