@@ -115,6 +115,7 @@ def check_certificate_params(
     fields["domain"] = domain.value
     fields["reuse_key"] = _resolve_reuse_key(params, stored)
     fields["renewal_note"] = _resolve_renewal_note(params, stored)
+    fields["uid"] = stored.uid if stored else ""
     requested = Certificate(owner=caller.username, quoted_csr=encode_quoted_text(params.csr), **fields)
     if stored is None:
         check_new_certificate_id(requested.id)

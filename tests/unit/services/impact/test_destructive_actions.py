@@ -263,7 +263,7 @@ async def test_lock_out_spares_an_unrelated_certificate_with_the_id_of_a_bound_c
             await api.client.delete("/api/v1/certificate/www?owner=alice", headers=ADMIN)
             await api.world.certificates.request(ALICE, certificate_params(name="www", domain="other.example"))
         plan = await api.services.host_access.plan_lock_out("alice", "web")
-    assert [used.certificate.domain for used in plan.certificates] == ([] if is_replaced else [bound.domain])
+    assert [(used.certificate.ref, used.is_deleted) for used in plan.certificates] == [(bound.ref, is_replaced)]
 
 
 async def test_offboarding_hands_over_the_token_of_a_script():
