@@ -213,7 +213,7 @@ def update_snapshot(new_classes):
         lines = [
             line
             for line, defined_in in places.items()
-            if kind_of(line) in CLASS_KINDS and any(place.endswith(f".{name}") for place in defined_in)
+            if kind_of(line) in CLASS_KINDS and any(f".{place}".endswith(f".{name}") for place in defined_in)
         ]
         if len(lines) != 1:
             sys.exit(f"{len(lines)} data classes are named {name}; give the name with its module, as in token.Token")

@@ -7,13 +7,14 @@ from typing import Generic, TypeVar
 
 import trio
 
-from acme_manager.errors import Conflict, StateNotCurrent
+from acme_manager.errors import Conflict, StateNotCurrent, Unavailable
 from acme_manager.services.collections.damage import list_damaged_paths
 from acme_manager.services.collections.declaration import Declaration, Writes
 from acme_manager.services.collections.layouts import Entries, GrowingShards
 from acme_manager.services.collections.replicas import Replica, RevisionReplica
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.collections.synchronizer import CollectionDeps, LoadStatus, Synchronizer
+from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.concurrency import CooperativeIterator
 
 T = TypeVar("T")
@@ -23,7 +24,8 @@ class Collection(Generic[T]):
     """Entries by key. Every node reads its copy in `table`, or storage through `stored`. Only the leader writes.
 
     Methods that write raise Unavailable, after which the change may or may not be applied, Conflict and InvalidRequest.
-    A change function is called once, and may raise an error to refuse the change.
+    A change function is called once, and may raise an error to refuse the change. A written fact is merged with
+    its current version.
     """
 
     def __init__(
@@ -31,7 +33,6 @@ class Collection(Generic[T]):
     ) -> None:
         self.declaration = declaration
         self.stored = stored
-        self.table = replica.table
         self.synchronizer = Synchronizer(declaration, stored, replica, deps)
         self.deferred_change_count = 0
         self.needs_early_flush = False
@@ -43,6 +44,13 @@ class Collection(Generic[T]):
         self._remembered_facts: dict[str, T] = {}  # by key
 
     @property
+    def table(self) -> ObservableTable[T]:
+        """This node's copy, which is empty until loaded. Call `require_loaded` before answering from the copy."""
+        if self.declaration.sharing is None:
+            raise ValueError(f"{self.declaration.title} are not shared, so no node has a copy: use `stored.read`")
+        return self._replica.table
+
+    @property
     def is_supported(self) -> bool:
         """Whether all nodes run a release that knows this kind."""
         return self.synchronizer.is_supported
@@ -50,6 +58,8 @@ class Collection(Generic[T]):
     @property
     def is_complete(self) -> bool:
         """Whether an entry that `table` lacks doesn't exist. If not, answers that depend on that must be "unknown"."""
+        if self.declaration.sharing is None:
+            return False
         return self._deps.state.loaded.is_set() and self._status in {None, LoadStatus.COMPLETE} and not self.is_outdated
 
     @property
@@ -86,7 +96,19 @@ class Collection(Generic[T]):
 
     def get_fact(self, key: str) -> T | None:
         """Return the union of a fact's shared version and the version that this node remembers."""
-        return self._merge_remembered(key, self.table.get(key))
+        return self._merge_remembered(key, self._replica.table.get(key))
+
+    async def read_fact(self, key: str) -> T | None:
+        """On any node, return the union of a permanent fact in storage and this node's copies.
+
+        Raises Unavailable, also if the record is unreadable and this node has no copy.
+        """
+        try:
+            self.remember_fact(key, await self.stored.read(key))
+        except Conflict as error:
+            if self.get_fact(key) is None:
+                raise Unavailable(f"{self.declaration.title} are unknown, because {error}") from error
+        return self.get_fact(key)
 
     def remember_fact(self, key: str, stored: T | None) -> T | None:
         """On any node, keep a permanent fact that was read from storage. Return the union with earlier reads.
@@ -153,7 +175,7 @@ class Collection(Generic[T]):
     def put(self, key: str, entry: T) -> None:
         """Publish an entry now, and store it when the declaration's `writes` says."""
         self.stored.validate_key(key)
-        self._defer(key, self._replica.prepare(key, self.declaration.encode(key, entry, self._replica.get(key))))
+        self._defer(key, self._replica.prepare(key, self._encode(key, entry, self._replica.get(key))))
 
     def remove(self, key: str) -> None:
         """Remove an entry from all nodes now, and from storage when the declaration's `writes` says."""
@@ -235,12 +257,19 @@ class Collection(Generic[T]):
             self.deferred_change_count += 1
             self._deps.flush_requested.notify()
 
+    def _encode(self, key: str, entry: T, previous: bytes | None) -> bytes:
+        declaration = self.declaration
+        fact = declaration.decode(key, previous) if declaration.holds_facts else None
+        if fact is not None and declaration.merge is not None:
+            entry = declaration.merge(fact, entry)
+        return declaration.encode(key, entry, previous)
+
     def _encode_edits(self, entries: Entries, edited: Mapping[str, T | None]) -> Mapping[str, bytes | None]:
         edits: dict[str, bytes | None] = {}
         for key, entry in edited.items():
             previous = entries.get(key)
             if entry is not None:
-                encoded = self.declaration.encode(key, entry, previous)
+                encoded = self._encode(key, entry, previous)
                 if encoded != previous:
                     edits[key] = self._replica.prepare(key, encoded)
             elif self.declaration.decode(key, previous) is not None:

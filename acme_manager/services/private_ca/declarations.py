@@ -6,7 +6,7 @@ engine, or from the CRLs that the leader and the agents have (recovery.py).
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -16,6 +16,8 @@ from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.storage import keys
 
+EXPIRED_SERIALS_RETENTION = timedelta(days=90)
+"""How long the server can tell an agent that a serial number has left the CRL because its certificate expired."""
 _BEGIN_CERTIFICATE = "-----BEGIN CERTIFICATE-----"
 
 
@@ -93,7 +95,7 @@ CRL_ADDITIONS = Declaration[CrlAddition](
     entry_type=CrlAddition,
     layout=RecordPerKey(field=None),
     sharing=None,
-    retention=Retention("Until the CA expires"),
+    retention=Retention("Until the CA expires", lambda addition, now: addition.ca_expiry < now),
     references=HISTORY,
     merge=lambda *copies: max(copies, key=lambda copy: len(copy.pem)),  # equal, unless a copy is truncated
 )
@@ -103,7 +105,7 @@ EXPIRED_SERIALS = Declaration[ExpiredSerials](
     entry_type=ExpiredSerials,
     layout=RecordPerKey(field=None),
     sharing=None,
-    retention=Retention("90 days"),
+    retention=Retention("90 days", lambda expired, now: expired.noticed_at + EXPIRED_SERIALS_RETENTION < now),
     references=HISTORY,
 )
 CHANGE_TOKEN = Declaration[ChangeToken](

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from secrets import token_hex
 from typing import Generic, TypeVar
@@ -34,8 +34,6 @@ from acme_manager.services.private_ca.declarations import (
 )
 from acme_manager.util.concurrency import map_concurrently
 
-EXPIRED_SERIALS_RETENTION = timedelta(days=90)
-"""How long the server can tell an agent that a serial number has left the CRL because its certificate expired."""
 MAX_CONCURRENCY = 8
 _SERIALS_PER_RECORD = 5000  # about 200 KiB
 
@@ -62,12 +60,6 @@ class _ImmutableRecords(Generic[T]):
     async def add(self, record: T) -> None:
         """Store a new record."""
         await self._records.edit(token_hex(8), lambda _: record)
-
-    async def remove_where(self, is_obsolete: Callable[[T], bool]) -> None:
-        """Remove the records that are no longer needed."""
-        for key, record in (await self.read_all()).items():
-            if is_obsolete(record):
-                await self._records.expire(key)
 
 
 class PrivateCaRecords:
@@ -140,19 +132,14 @@ class PrivateCaRecords:
         """Store an addition to a CRL."""
         await self._additions.add(addition)
 
-    async def remove_obsolete(self, now: datetime) -> None:
-        """Remove old lists of expired serial numbers, and the additions of expired CAs."""
-        await self._expired.remove_where(lambda expired: expired.noticed_at + EXPIRED_SERIALS_RETENTION < now)
-        await self._additions.remove_where(lambda addition: addition.ca_expiry < now)
-
     async def list_retired_roots(self) -> list[x509.Certificate]:
         """Return the roots that an administrator has retired."""
-        record = await self._retired.stored.read_or_skip("")
+        record = await self._retired.read_fact("")
         return x509.load_pem_x509_certificates(record.pem.encode()) if record else []
 
     async def list_lost_roots(self) -> Sequence[str]:
         """Return the fingerprints of the roots that were lost in a restore, and then retired."""
-        record = await self._lost.stored.read_or_skip("")
+        record = await self._lost.read_fact("")
         return record.fingerprints if record else ()
 
     async def read_builtin_bundle(self) -> str:

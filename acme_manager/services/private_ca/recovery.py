@@ -22,8 +22,9 @@ from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
 from acme_manager.services.private_ca.additions import LARGE_CRL_BYTES
+from acme_manager.services.private_ca.declarations import EXPIRED_SERIALS_RETENTION
 from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState, read_engine_certificate
-from acme_manager.services.private_ca.records import EXPIRED_SERIALS_RETENTION, MAX_CONCURRENCY, PrivateCaRecords
+from acme_manager.services.private_ca.records import MAX_CONCURRENCY, PrivateCaRecords
 from acme_manager.services.private_ca.revoker import PrivateCaRevoker
 from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, run_in_thread_if
@@ -137,7 +138,6 @@ class RevocationRecovery:
                 count=len(lost),
             )
         await self._refresh_expired()
-        await self._records.remove_obsolete(self._clock.certainly_passed_time())
         copied = await self._copy_revocations_from_engine(published)
         async for certificate in CooperativeIterator(lost):
             if not published.lists_certificate(certificate):

@@ -153,3 +153,21 @@ async def test_every_declaration_has_a_sample_and_is_opened_by_the_node() -> Non
         opened = {collection.declaration.title for collection in world.base.collections}
     assert declared
     assert declared == opened <= {sample.declaration.title for sample in SAMPLES}
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [sample for sample in SAMPLES if sample.declaration.holds_facts],
+    ids=lambda sample: sample.declaration.title,
+)
+async def test_no_write_shrinks_a_fact(sample: Sample) -> None:
+    collection = (await Node(sample.declaration, FaultyStorage()).lead()).collection
+    key = sample.keys[0]
+    await collection.edit(key, lambda _: sample.make(key, 2))
+    await collection.edit(key, lambda _: sample.make(key, 1))
+    assert await collection.stored.read(key) == sample.make(key, 2)
+    if sample.declaration.writes is not Writes.IMMEDIATE:
+        collection.put(key, sample.make(key, 4))
+        collection.put(key, sample.make(key, 3))
+        await collection.flush()
+        assert await collection.stored.read(key) == sample.make(key, 4)

@@ -69,15 +69,79 @@ def test_no_two_kinds_overlap_in_the_shared_map() -> None:
     assert not [(first, second) for first, second in permutations(prefixes, 2) if first.startswith(second)]
 
 
-def test_retention_that_names_a_period_is_enforced() -> None:
+def test_facts_are_shared_unless_their_service_restores_them_after_a_rollback() -> None:
+    unshared = {
+        declaration.kind for declaration in list_declarations() if declaration.holds_facts and not declaration.sharing
+    }
+    assert unshared == {
+        keys.REPLACED_API_KEYS,  # every node calls `remember_fact`
+        keys.PRIVATE_CA_REVOKED,  # private_ca/recovery.py
+        keys.CA_CRL_ADDITION,  # private_ca/recovery.py
+    }, "share the facts: a rollback removes a fact of which no node has a copy"
+
+
+def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -> None:
+    readers = find_modules_with("collections.open(") & find_modules_with(".table")
+    unchecked = readers - find_modules_with("require_loaded()") - find_modules_with(".is_complete")
+    assert unchecked <= {
+        "services/access/approval_store.py",
+        "services/activity/host_reports.py",
+        "services/activity/usage_gap.py",
+        "services/certificate_store/versions.py",
+        "services/certificates/disclosures.py",
+        "services/certificates/pending_moves.py",
+        "services/certificates/queued_requests.py",
+        "services/get_started.py",
+        "services/impact/losses.py",
+        "services/issuers/dns_status.py",
+        "services/limits/order_limits.py",
+        "services/notifications/silences.py",
+        "services/runtime/identities.py",
+    }, "call `require_loaded()` before answering from `table`, or list the module if its callers do"
+
+
+def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> None:
+    no_expiry = re.compile(r"(forever|permanently)\b.*|until (deleted|finished)", re.IGNORECASE)
     unenforced = {
         declaration.kind
         for declaration in list_declarations()
-        if re.search(r"\d (minute|hour|day|week|month|year)", declaration.retention.description)
-        and declaration.retention.is_expired is None
+        if declaration.retention.is_expired is None and not no_expiry.fullmatch(declaration.retention.description)
     }
-    # The expiry of an ACME account depends on its token. The private CA deletes its own records.
-    assert unenforced <= {keys.ACME_ACCOUNT, keys.CA_EXPIRED_SERIALS}, "pass `is_expired` to Retention"
+    assert unenforced <= {
+        keys.ACME_ACCOUNT,
+        keys.ACME_CA_METADATA,
+        keys.API_KEYS,
+        keys.BULK_OPERATION,
+        keys.CA_VERSION,
+        keys.CERTIFICATE_LOSSES,
+        keys.DELETED_CERTIFICATE,
+        keys.DELETION,
+        keys.DISCLOSURE,
+        keys.DNS_ORDER_RESULTS,
+        keys.DNS_TEST_RESULTS,
+        keys.DNS_ZONE_FAILURES,
+        keys.ENDPOINT_RESULTS,
+        keys.HELD_NAMES,
+        keys.HOST,
+        keys.IDENTITY_REPORTS,
+        keys.LAST_BACKUP,
+        keys.NOTIFICATIONS,
+        keys.ORDER_COUNTS,
+        keys.PENDING_CSR,
+        keys.PRIVATE_CA_REVOKED,
+        keys.RESTORE_REVIEW,
+        keys.REVOCATION,
+        keys.UNREVOKED,
+    }, "pass `is_expired` to Retention, or list the kind if its service deletes or replaces the entries"
+
+
+def test_only_the_private_ca_decides_itself_when_a_fact_expires() -> None:
+    callers = {
+        path
+        for path in find_modules_with("collections.open(")
+        if re.search(r"\.expire\b", (PACKAGE / path).read_text())
+    }
+    assert callers == {"services/private_ca/records.py"}  # a revocation must first have left the CRL
 
 
 def test_fields_of_all_entries_are_pinned() -> None:

@@ -83,3 +83,11 @@ async def test_reviewed_record_leaves_a_tombstone_that_even_another_leader_purge
     for names in (["a"], []):
         await node.registry.clean_up()
         assert await node.collection.stored.list_names() == names
+
+
+async def test_unshared_kind_has_no_table_that_would_look_empty() -> None:
+    node = await Node(declare_notes(OnRestore.REVERT, sharing=None), FaultyStorage()).lead()
+    await node.collection.edit("a", lambda _: Note(1))
+    assert not node.collection.is_complete
+    with pytest.raises(ValueError, match="not shared"):
+        node.collection.table.get("a")
