@@ -30,6 +30,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name
+from acme_manager.ring.storage_guard.identity import StorageIdentity
 from acme_manager.services.audit.outbox import (
     AuditedCommand,
     audit_command,
@@ -40,6 +41,8 @@ from acme_manager.services.backup.backup import get_backup_prefixes, list_stored
 from acme_manager.services.backup.facts import Facts, StoredFacts
 from acme_manager.services.backup.restore_record import (
     OverwrittenState,
+    announce_restore,
+    open_fence_store,
     record_restore,
     record_restore_under_running_nodes,
 )
@@ -241,6 +244,7 @@ async def _restore_into_running_cluster(
     safety_snapshot = node.folder.path / format_snapshot_file_name(SystemClock().now())
     await snapshots.save_snapshot(node, safety_snapshot)
     facts = await _read_facts(vault)
+    identity, identity_version = await _read_identity(vault)
     started_at = SystemClock().now()
     await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {safety_snapshot}")
@@ -256,6 +260,12 @@ async def _restore_into_running_cluster(
                 "The snapshot is from another cluster, so a full restart is required: stop the server on all nodes, "
                 "and only then start it again on each node"
             )
+    await _write_to_restored_storage(
+        vault,
+        lambda restored: announce_restore(restored, vault.certificate_prefix, identity, identity_version),
+        problem="the nodes were not notified of this restore, and restored bulk operations may run",
+        advice="Run the command again",
+    )
     await _write_to_restored_storage(
         vault,
         lambda restored: _merge_facts(restored, vault.certificate_prefix, facts),
@@ -274,6 +284,19 @@ async def _merge_facts(storage: Storage, prefix: str, facts: Facts) -> None:
     """Add facts to restored storage, and have the nodes compare their CRLs with the added revocations."""
     await StoredFacts(storage, prefix).merge(facts)
     await announce_offline_change(storage, prefix)
+
+
+async def _read_identity(vault: VaultConfig) -> tuple[StorageIdentity | None, int]:
+    """Return the storage identity and its version. A failure is only a warning, as for the facts."""
+    try:
+        async with open_vault(vault, CollectorRegistry()) as storage:
+            return await open_fence_store(storage, vault.certificate_prefix).read_identity()
+    except (AcmeManagerError, ValueError) as error:
+        print(
+            f"Warning: the storage identity can't be read ({error}), so the review of the restore may be incomplete. "
+            "After the restore, check all tokens"
+        )
+        return None, 0
 
 
 async def _read_facts(vault: VaultConfig) -> Facts:
@@ -307,7 +330,8 @@ async def _open_restore_review(vault: VaultConfig, revoked_serials: frozenset[st
         vault,
         open_review,
         problem="the server will not ask for a review of this restore",
-        advice="Tokens that were revoked after the snapshot are valid again: revoke them again",
+        advice="Tokens that were revoked after the snapshot are valid again: revoke them again. "
+        "Also abort the bulk operations that were aborted after the snapshot",
     )
 
 

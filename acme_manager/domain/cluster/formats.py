@@ -92,6 +92,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 27 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
 | 27 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
+| 27 | the storage identity counts and announces restores; older leaders would drop both fields |
 """
 
 from __future__ import annotations
@@ -157,6 +158,7 @@ COLLECTIONS = 27
 MICROSOFT_365_RECEIVERS = 27
 OBJECT_IDENTITIES = 27
 AUDIT_SUBJECTS = 27
+STORAGE_GENERATIONS = 27
 NEWEST = 27
 
 RECORD_OWNER = ".acme-manager"

@@ -315,7 +315,7 @@ class StorageGuardDriver:
         with self._shared_map.watch(_WATERMARK_KEY, self._on_watermark_changed):
             await self._ready.wait()
             watermark = self.watermark
-            self._set_view(replace(self.view, version_at_join=watermark.version if watermark else 0))
+            self._set_view(replace(self.view, position_at_join=watermark.position if watermark else (0, 0)))
             while True:
                 try:
                     await self._verify_storage()
@@ -383,7 +383,10 @@ class StorageGuardDriver:
         if identity is None or self.view.is_switching_storage:  # accepted storage may be a copy, so it needs a new ID
             identity = StorageIdentity(id=secrets.token_hex(8), format=identity.format if identity else formats.FIRST)
         data_format = max(self.get_data_format(), self._compute_common_readable_format())
-        return replace(identity, format=data_format, test_copy=self._settings.is_test_copy)
+        (superseded,) = self.view.accepted_watermark or (None,)
+        if superseded is not None and data_format >= formats.STORAGE_GENERATIONS:
+            identity = replace(identity, generation=max(identity.generation, superseded.identity.generation + 1))
+        return replace(identity, format=data_format, test_copy=self._settings.is_test_copy, overwritten=None)
 
     def _compute_common_readable_format(self) -> int:
         """Return the newest storage format that every node can read.

@@ -17,18 +17,25 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.ring.election.fence import FenceRecord
 
+StoragePosition = tuple[int, int]
+"""The generation and the version of the identity record, which together order all states of one storage."""
+
 
 class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """The identity record. `id` is random and never changes; `format` only grows (domain/cluster/formats.py).
 
     `restoring` is the ID of a backup while that backup is being restored. No node may use storage meanwhile.
     `test_copy` marks data that was restored with `common.test_copy`.
+    `generation` grows with each restored snapshot, because the record's version goes back.
+    `overwritten` is the state that `storage restore` has replaced, until a leader continues from the snapshot.
     """
 
     id: Annotated[str, Meta(min_length=1)]
     format: Annotated[int, Meta(ge=formats.FIRST)] = formats.FIRST
     restoring: str = ""
     test_copy: bool = False
+    generation: int = 0
+    overwritten: StoragePosition | None = None
 
 
 class StorageWatermark(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,6 +52,11 @@ class StorageWatermark(msgspec.Struct, frozen=True, kw_only=True):
     before: str = ""
     tokens: str = ""
 
+    @property
+    def position(self) -> StoragePosition:
+        """The state of storage that the nodes' copies reflect."""
+        return self.identity.generation, self.version
+
     def with_previous_storage_id(self, previous: StorageWatermark | None) -> StorageWatermark:
         """Return this watermark with `before` set for succeeding the `previous` watermark."""
         if previous is None:
@@ -55,8 +67,9 @@ class StorageWatermark(msgspec.Struct, frozen=True, kw_only=True):
 
 def _encode_identity(identity: StorageIdentity) -> dict[str, Any]:
     fields = msgspec.structs.asdict(identity)
-    if not identity.test_copy:
-        del fields["test_copy"]
+    for name in ("test_copy", "generation", "overwritten"):
+        if not fields[name]:
+            del fields[name]
     return fields
 
 
@@ -107,7 +120,7 @@ class StorageVerificationState(msgspec.Struct, frozen=True, kw_only=True):
     identity: StorageIdentity | None = None  # the record in storage
     version: int = 0  # of that record
     token_path: str = ""  # of this node's API tokens
-    version_at_join: int = 0  # the watermark's version when this node joined
+    position_at_join: StoragePosition = (0, 0)  # the watermark's position when this node joined
     is_proven_original: bool = False  # storage has had a later version, so it is not a copy
     accepted_watermark: tuple[StorageWatermark | None] | None = None  # from which storage may differ
     is_switching_storage: bool = False  # an administrator has accepted a different storage
@@ -133,7 +146,7 @@ class StorageVerificationState(msgspec.Struct, frozen=True, kw_only=True):
             status = self._classify_storage(watermark, cluster_fence, stored_fence)
             if status is StorageStatus.SAME and writes_lost:
                 status = StorageStatus.COPY
-            elif status is StorageStatus.SAME and watermark is not None and watermark.version > self.version_at_join:
+            elif status is StorageStatus.SAME and watermark is not None and watermark.position > self.position_at_join:
                 proven = True
             if status is StorageStatus.COPY and proven:
                 status = StorageStatus.RESTORED
@@ -158,8 +171,12 @@ class StorageVerificationState(msgspec.Struct, frozen=True, kw_only=True):
             is_older = cluster_fence is not None and stored_fence is not None and stored_fence.term < cluster_fence.term
         elif self.identity.id != watermark.identity.id or watermark.tokens not in {"", self.token_path}:
             return StorageStatus.OTHER
+        elif self.identity.overwritten is not None:
+            # A node that missed changes can't tell what the restore has undone. It loads storage, with the command's
+            # review, as after any other absence.
+            is_older = self.identity.overwritten <= watermark.position
         else:
-            is_older = self.version < watermark.version
+            is_older = (self.identity.generation, self.version) < watermark.position
         return StorageStatus.COPY if is_older else StorageStatus.SAME
 
     def after_rollback_acknowledged(self, watermark: StorageWatermark | None) -> StorageVerificationState:

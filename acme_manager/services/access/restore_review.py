@@ -32,6 +32,7 @@ from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.backup.inventory import (
     CERTIFICATES_TITLE,
     RestoredEntries,
+    combine_consecutive_restores,
     compare_inventories,
     iter_hold_keys,
     merge_entries,
@@ -141,13 +142,14 @@ class RestoreReviews:
             all_ids = tuple(sorted({*token_ids, *(earlier.token_ids or ())}))
             is_list_known = earlier.token_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
             listed_teams = tuple(heapq.nsmallest(_MAX_LISTED_TEAMS, {*teams, *earlier.teams}))
+            changes = combine_consecutive_restores(earlier.entries, list(certificates))
             await self._store(
                 replace(
                     earlier,
                     restored_at=restored_at,
                     token_ids=all_ids if is_list_known else None,
                     teams=listed_teams,
-                    entries=merge_entries([*earlier.entries, *certificates, *compare_inventories(None, restored)]),
+                    entries=merge_entries([*changes, *compare_inventories(None, restored)]),
                 )
             )
 

@@ -30,7 +30,6 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.relations import STANDALONE
@@ -40,12 +39,16 @@ from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
 from acme_manager.services.backup.facts import StoredFacts
-from acme_manager.services.backup.restore_record import OverwrittenState, read_overwritten_state, record_restore
+from acme_manager.services.backup.restore_record import (
+    OverwrittenState,
+    open_fence_store,
+    read_overwritten_state,
+    record_restore,
+)
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
-from acme_manager.services.runtime.bulk_operation_records import BULK_OPERATIONS
 from acme_manager.storage import keys
 from acme_manager.storage.keys import strip_slashes
 from acme_manager.util.clock import SystemClock
@@ -423,10 +426,7 @@ class BackupRestorer:
         await map_concurrently(self._restore_secret, batch, max_concurrency=_MAX_CONCURRENT_REQUESTS)
 
     async def finish_restore(self, overwritten: OverwrittenState | None = None) -> None:
-        """Open the review of the restore, and release storage to the nodes.
-
-        Bulk operations are paused: they may have been stopped since the backup.
-        """
+        """Open the review of the restore, and release storage to the nodes."""
         later_revocations = await self._facts.list_later_revocations()
         overwritten = replace(overwritten or OverwrittenState(), later_revocations=later_revocations)
         await record_restore(
@@ -436,12 +436,6 @@ class BackupRestorer:
             SystemClock().now(),
             overwritten,
         )
-        operations = OfflineCollection(BULK_OPERATIONS, self.storage, self.prefixes["certificate_prefix"])
-        contents = await operations.read_all()
-        for key, operation in contents.entries.items():
-            if operation.state is BulkOperationState.RUNNING:
-                paused = operation.transition_to(BulkOperationState.PAUSED, operation.since + 1)  # the newer version
-                await operations.merge_entries({key: BULK_OPERATIONS.encode(key, paused, contents.encoded[key])})
         identity, version = await self._fence_store.read_identity()
         if identity is not None:
             await self._fence_store.write_identity(replace(identity, restoring=""), version)
@@ -472,8 +466,7 @@ class BackupRestorer:
 
     @property
     def _fence_store(self) -> FenceRecordStore:
-        prefix = self.prefixes["certificate_prefix"]
-        return FenceRecordStore(self.storage, keys.FENCE.build_path(prefix), keys.IDENTITY.build_path(prefix))
+        return open_fence_store(self.storage, self.prefixes["certificate_prefix"])
 
 
 _NEVER = datetime.fromtimestamp(0, UTC)

@@ -12,11 +12,14 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.entries import build_gap_entry
+from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict
 from acme_manager.ports.storage import Storage
+from acme_manager.ring.fence_store import FenceRecordStore
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.audit.outbox import AuditInbox
 from acme_manager.services.audit.segments import AuditSegmentStore
 from acme_manager.services.backup.inventory import (
@@ -43,6 +46,7 @@ from acme_manager.services.collections.layouts import GrowingShards, RecordPerKe
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.issuers.dns_status import drop_successful_results
+from acme_manager.services.runtime.bulk_operation_records import BULK_OPERATIONS
 from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
 
@@ -163,7 +167,7 @@ async def record_restore(
     storage: Storage, prefix: str, token_prefix: str, now: datetime, overwritten: OverwrittenState | None = None
 ) -> None:
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
-    await end_sessions_and_install_commands(storage, prefix)
+    await _stop_restored_activity(storage, prefix)
     overwritten = overwritten or OverwrittenState()
     await edit_kept_entries(storage, prefix, list_declarations(), drop_successful_results)
     reviews = OfflineCollection(RESTORE_REVIEWS, storage, prefix)
@@ -209,10 +213,35 @@ def _add_holds(holds: Mapping[str, set[str]], entries: MapEntries) -> MapEntries
     return merged
 
 
+def open_fence_store(storage: Storage, prefix: str) -> FenceRecordStore:
+    """Return the store of the fence record and the storage identity, for a command."""
+    return FenceRecordStore(storage, keys.FENCE.build_path(prefix), keys.IDENTITY.build_path(prefix))
+
+
+async def announce_restore(
+    storage: Storage, prefix: str, previous: StorageIdentity | None, previous_version: int
+) -> None:
+    """Tell running nodes which state a snapshot has replaced. Raises the errors of storage, including StaleVersion."""
+    await _stop_restored_activity(storage, prefix)
+    if previous is None or previous.format < formats.STORAGE_GENERATIONS:
+        return  # the nodes still compare versions, as after a restore of Vault
+    try:
+        restored, version = await open_fence_store(storage, prefix).read_identity()
+    except ValueError:  # the nodes report the damage, and refuse this storage
+        return
+    if restored is not None and restored.id == previous.id:
+        announced = replace(
+            restored,
+            generation=max(restored.generation, previous.generation) + 1,
+            overwritten=previous.overwritten or (previous.generation, previous_version),
+        )
+        await storage.put(keys.IDENTITY.build_path(prefix), identity_to_json(announced), expected=version)
+
+
 async def record_restore_under_running_nodes(storage: Storage, prefix: str, started_at: datetime) -> None:
     """Open a review, in case the nodes stop before they notice a restored snapshot. Raises the errors of storage.
 
-    Nodes that do notice the snapshot replace this review with the exact differences.
+    Call `announce_restore` first. A leader with a current copy replaces this review with the exact differences.
     """
     entries = compare_inventories(None, await read_inventory(storage, prefix, _list_reviewed_declarations()))
     paths = await storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
@@ -232,8 +261,18 @@ async def record_restore_under_running_nodes(storage: Storage, prefix: str, star
             entries=merge_entries([*review.entries, *entries]),
         )
 
-    await end_sessions_and_install_commands(storage, prefix)
     await OfflineCollection(RESTORE_REVIEWS, storage, prefix).edit(REVIEW_KEY, open_review)
+
+
+async def _stop_restored_activity(storage: Storage, prefix: str) -> None:
+    """As the first step after any restore, stop everything that may have been stopped since the data was saved."""
+    operations = OfflineCollection(BULK_OPERATIONS, storage, prefix)
+    contents = await operations.read_all()
+    for key, operation in contents.entries.items():
+        if operation.state is BulkOperationState.RUNNING:
+            paused = operation.transition_to(BulkOperationState.PAUSED, operation.since + 1)  # the newer version
+            await operations.merge_entries({key: BULK_OPERATIONS.encode(key, paused, contents.encoded[key])})
+    await end_sessions_and_install_commands(storage, prefix)
 
 
 async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.errors import Conflict, NoQuorum, StorageUnavailable, WrongStorage
@@ -254,6 +255,42 @@ def test_storage_rollback_is_detected_and_leadership_continues(dies: bool, befor
         assert await world.agreed() is leader
         assert not await leader.ring.storage.is_rolled_back()
         assert not any(storage_errors(world).values())
+
+    virtually(scenario)
+
+
+def test_undo_of_a_rollback_is_detected_although_its_version_is_higher() -> None:
+    async def scenario(world: World) -> None:
+        await world.cluster()
+        await trio.sleep(SOON)
+        old = snapshot(world.fences)
+        for _ in range(5):
+            await change_something(world)
+        for restored in (old, snapshot(world.fences)):
+            restore(world.fences, restored)
+            await trio.sleep(SOON)
+            leader = await world.agreed(within=30)
+            assert await leader.ring.storage.is_rolled_back()
+            leader.ring.storage.acknowledge_rollback()
+            await change_something(world)
+            assert not await leader.ring.storage.is_rolled_back()
+
+    virtually(scenario)
+
+
+def test_announced_restore_is_handled_once() -> None:
+    async def scenario(world: World) -> None:
+        await world.cluster()
+        await trio.sleep(SOON)
+        guard = (await world.agreed()).ring.storage
+        fences = world.fences
+        announced = replace(fences.identity, generation=1, overwritten=(0, fences.identity_version))
+        await fences.write_identity(announced, fences.identity_version)
+        assert await guard.is_rolled_back()
+        guard.acknowledge_rollback()
+        await trio.sleep(SOON)
+        assert not await guard.is_rolled_back()
+        assert fences.identity == replace(announced, overwritten=None)
 
     virtually(scenario)
 

@@ -38,7 +38,7 @@ def test_a_damaged_record_is_refused_by_the_name_of_the_field(field: str, value:
 OURS, OTHERS = StorageIdentity(id="ours"), StorageIdentity(id="others")
 MARK = StorageWatermark(identity=OURS, version=5, place="vault")
 FENCE = FenceRecord(term=3, holder="n1", voters=("n1",))
-JOINED = StorageVerificationState(identity=OURS, version=5, version_at_join=5, token_path="tokens")
+JOINED = StorageVerificationState(identity=OURS, version=5, position_at_join=(0, 5), token_path="tokens")
 
 
 @pytest.mark.parametrize(
