@@ -205,12 +205,13 @@ def merge_states_from_other_nodes(
     because it has to send the resolution.
     """
     merged = dict(state.problems)
-    for other_state in other_states:
-        for key, remote in other_state.problems.items():
-            local = merged.get(key)
-            is_newer = local is None or not local.delivered or (local.over and local.over < remote.delivered)
-            if is_newer and (is_leader or not remote.over) and unix_now - remote.delivered < SECONDS_PER_DAY:
-                merged[key] = replace(remote, gone=0.0, over=0.0)
+    published = [item for other_state in other_states for item in other_state.problems.items()]
+    # The latest notification comes first, because a node may still publish the notification of an earlier outage.
+    for key, remote in sorted(published, key=lambda item: item[1].delivered, reverse=True):
+        local = merged.get(key)
+        is_newer = local is None or not local.delivered or (local.over and local.over < remote.delivered)
+        if is_newer and (is_leader or not remote.over) and unix_now - remote.delivered < SECONDS_PER_DAY:
+            merged[key] = replace(remote, gone=0.0, over=0.0)
     return replace(state, problems=merged)
 
 

@@ -13,6 +13,7 @@ from acme_manager.domain.notifications.schedule import (
     FailedSendAttempts,
     Notification,
     NotificationState,
+    TrackedAlert,
     build_digest_notification,
     build_test_notification,
     downgrade_state_to_format_11,
@@ -379,3 +380,11 @@ def test_downgrade_to_format_11_drops_newer_fields() -> None:
         address="x",
     )
     assert downgrade_state_to_format_11(full_state) == state
+
+
+@pytest.mark.parametrize("delays", [(0, 60), (60, 0)])
+def test_leader_adopts_the_latest_notification_of_other_nodes(delays: tuple[int, int]) -> None:
+    sent = [TrackedAlert(id=str(delay), title="No leader", since=START, delivered=START + delay) for delay in delays]
+    published = [NotificationState(problems={"leader": tracked}) for tracked in sent]
+    merged = merge_states_from_other_nodes(NotificationState(), published, START + 100, is_leader=True)
+    assert merged.problems["leader"].id == "60"
