@@ -43,6 +43,7 @@ class Installation:
         self.rng = rng
         self.probes = {}
         self.token_ids = []
+        self.downloads = {}  # the PEM text that each client has
 
     async def request(self, route, body=None, headers=ADMIN):
         method, path = route.split()
@@ -110,8 +111,21 @@ class Installation:
             is_renewed = response.status_code == 200 and (await response.get_json())["serial"] != self.serials[name]
             return is_renewed and not self.world.ca.has_revoked(record["cert"])
 
+        self.downloads[client] = record["cert"]
         self.probes[client] = has_renewed_certificate
         return record
+
+    async def rename(self, name, new_name):
+        await self.send("POST /certificate/rename", {"id": f"alice/{name}", "new_id": f"alice/{new_name}"})
+
+    async def reuse_names(self):
+        """Give `www` the certificate that clients know as `mail`, and `mail` an unrelated certificate."""
+        await self.add_host("host-0", "mail", (await self.create_token())[1])
+        await self.send("POST /certificate/renew?owner=alice", {"name": "mail"})
+        await self.send("DELETE /certificate/www?owner=alice")
+        await self.rename("mail", "www")
+        await self.send("POST /certificate/renew?owner=alice", {"name": "www"})
+        await self.send("POST /certificate?owner=alice", {"issuer": "test", "domain": "new.example.com", "name": "mail"})
 
     async def add_acme_client(self):
         token, _ = await self.create_token(domains=("*.example.com",))
@@ -237,6 +251,47 @@ async def list_unannounced_damage(action, seed):
 @pytest.mark.parametrize("action", PERFORMERS)
 async def test_preview_names_everything_that_breaks(action, seed):
     assert await list_unannounced_damage(action, seed) == set()
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+@pytest.mark.parametrize("action", ["revoke certificate", "revoke_earlier certificate", "revoke in bulk", "revoke host"])
+async def test_preview_follows_renamed_and_recreated_certificates(action, seed):
+    async with open_installation(f"{action} {seed}") as site:
+        await site.reuse_names()
+        preview = json.dumps(await PERFORMERS[action](site))
+        await finish_bulk_revocations(site.world)
+        broken = {client for client, pem in site.downloads.items() if site.world.ca.has_revoked(pem)}
+    if action == "revoke host":  # a shared certificate is revoked only after its key replacement
+        assert "alice/www" in json.dumps(json.loads(preview)["certificates"])
+    else:
+        assert "host-0" in broken
+    assert {client for client in broken | {"script-mail"} if client not in preview} == set()
+    assert "script-www" not in preview
+
+
+async def test_successor_inherits_no_downloads():
+    async with open_installation(0) as site:
+        await site.send("DELETE /certificate/www?owner=alice")
+        await site.send("POST /certificate?owner=alice", {"issuer": "test", "domain": "new.example.com", "name": "www"})
+        assert "script-www" not in json.dumps(await site.preview("revoke", WWW))
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_restored", "is_revoked"),
+    [("keyCompromise", False, True), ("keyCompromise", True, False), ("superseded", False, False)],
+)
+async def test_key_compromise_includes_the_predecessor_after_a_rename(reason, is_restored, is_revoked):
+    async with open_installation(0) as site:
+        await site.send("DELETE /certificate/www?owner=alice")
+        await site.add_certificate("www", "ca")
+        await site.rename("www", "interim")
+        await site.rename("interim", "web")
+        if is_restored:
+            await site.send("POST /certificate/restore?owner=alice", {"name": "www"})
+        preview = json.dumps(await site.preview("revoke", {"certificates": ["alice/web"]}))
+        assert ("Deleted certificates" in preview) != is_restored
+        await site.send(f"DELETE /certificate/web?owner=alice&revoke=true&reason={reason}")
+        assert site.world.ca.has_revoked(site.downloads["script-www"]) == is_revoked
 
 
 async def test_observer_notices_a_missing_relation(monkeypatch):
