@@ -268,6 +268,7 @@ def make_services(
         audit=audit,
     )
     side_effects = SideEffectFinder(
+        unrevoked=revocations.unrevoked,
         deps=deps,
         is_key_pinned=issuing.key_reuse.is_pinned,
         versions=revocations.versions,
@@ -313,6 +314,7 @@ def make_services(
         certificates=lifecycle.actions,
         owners=access.owners,
         reports=activity.reports,
+        fetches=activity.fetches,
         restore_reviews=access.restore_reviews,
         pending_moves=lifecycle.restoration.pending_moves,
     )

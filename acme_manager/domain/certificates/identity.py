@@ -45,6 +45,17 @@ def is_same_certificate(first: Certificate, second: Certificate) -> bool:
     return not set(list_current_and_previous_serials(first)).isdisjoint(list_current_and_previous_serials(second))
 
 
+def build_version_key(owner: str, serial_or_fingerprint: str) -> str:
+    """Return the name by which a host or an endpoint refers to a version. A rename doesn't change that name."""
+    return f"{owner}\0{serial_or_fingerprint.lower().lstrip('0')}"
+
+
+def list_version_keys(certificate: Certificate) -> set[str]:
+    """Return the version keys of a certificate's current and earlier versions."""
+    identifiers = (certificate.fingerprint, *list_current_and_previous_serials(certificate))
+    return {build_version_key(certificate.owner, identifier) for identifier in identifiers if identifier}
+
+
 def is_replacement(successor: Certificate, deleted: Certificate) -> bool:
     """Return True if a certificate has the ID, the issuer and all names of a deleted certificate."""
     deleted_names = collect_certificate_names(deleted.domain, deleted.san)

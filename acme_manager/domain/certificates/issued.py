@@ -23,6 +23,9 @@ from acme_manager.domain.times import format_go_time, from_unix_milliseconds, to
 MAX_PREVIOUS_CERTIFICATES_BYTES = 64 * KIB
 """The share of a record for previous certificates. Without a limit, a client that orders hourly would fill it."""
 
+NO_STORAGE_VERSION = 0
+"""The version number of a certificate that was stored at another path."""
+
 
 class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """An issued certificate with the data that its revocation needs. Times are in Unix milliseconds."""
@@ -103,6 +106,19 @@ def attach_previous_certificates(
     )
     certificate = replace(stored.certificate, others=summary)
     return attrs.evolve(stored, certificate=certificate, issued=msgspec.json.encode(included).decode()), overflow
+
+
+def detach_from_storage_path(stored: StoredCertificate) -> StoredCertificate:
+    """Return a record for another path. It keeps its previous certificates, whose version numbers no longer apply."""
+    try:
+        previous = [
+            replace(issued, version=NO_STORAGE_VERSION) for issued in parse_stored_previous_certificates(stored)
+        ]
+    except ValueError:  # edited manually
+        previous = []
+    if previous:
+        return attach_previous_certificates(stored, previous)[0]
+    return attrs.evolve(stored, certificate=replace(stored.certificate, others=""), issued="")
 
 
 class PreviousCertificateSummary(msgspec.Struct, frozen=True, gc=False):

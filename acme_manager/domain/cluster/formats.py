@@ -88,6 +88,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 26 | compromised keys move from a full `kept-entries` into batches; older leaders would not load these keys |
 | 27 | the entries of `kept-entries` move into collections; older leaders would find that record empty |
 | 27 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
+| 27 | downloads have the UID of their certificate; older leaders would drop the UID |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
 | 27 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.certificates.identity import build_version_key
 from acme_manager.domain.clock_skew import should_wait_until
 
 CHECK_INTERVAL_SECONDS = 3600
@@ -57,6 +58,11 @@ class ServedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     sha256: str
     not_after: int
     managed: str = ""
+
+    @property
+    def version_key(self) -> str:
+        """The name of the managed version, which outlasts a rename; empty for an unmanaged certificate."""
+        return build_version_key(self.managed.partition("/")[0], self.serial) if self.managed else ""
 
 
 class AddressResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -60,7 +60,8 @@ class AccessHistory:
         if entry.action.startswith("token.") and entry.owner:
             self.owner_by_token.setdefault(entry.object, entry.owner)
         if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
-            self._requested_by_token[entry.actor.removeprefix("token ")].add(entry.object)
+            current_keys = self._keys_after_transfers.get(entry.object, {entry.object})
+            self._requested_by_token[entry.actor.removeprefix("token ")].update(current_keys)
         setting = _identify_setting(entry, "delete") or _identify_setting(entry, "remove")
         if setting is not None and entry.status < 400:
             self._deleted_settings.add(setting)

@@ -112,12 +112,7 @@ class HostAccessInspector:
         report = host_reports[0]
         tokens = self.list_valid_tokens(report)
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
-        fingerprints = {installed.fingerprint for installed in report.report.certificates} - {""}
-        keys.update(  # includes certificates that were renamed, or restored under a new name
-            certificate.key
-            for certificate in self.deps.state.certificates.records_of_owner(owner)
-            if certificate.fingerprint in fingerprints
-        )
+        keys.update(certificate.key for certificate in await self.reports.find_renamed_certificates(report))
         # The bindings include certificates that a compromised host omits from its report.
         bindings = [used.token.write_access for used in tokens if used.token.host and used.token.certificates]
         predecessors = await self._list_held_predecessors(report, keys, bindings)
@@ -132,7 +127,7 @@ class HostAccessInspector:
         certificates = [
             HostCertificate(
                 certificate=certificate,
-                shared_with=await self._list_other_hosts_with_certificate(certificate, report),
+                shared_with=self._list_other_hosts_with_certificate(certificate, report),
                 is_deleted=self.deps.state.certificates.get(certificate.key) is None,
             )
             for certificate in found
@@ -141,13 +136,6 @@ class HostAccessInspector:
         certificates += predecessors
         pending_csrs = await self._list_pending_csrs(report, keys)
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
-
-    def _list_bound_keys(self, token: Token) -> list[str]:
-        """Return the keys of a token's certificates, except for keys that an unrelated certificate has taken."""
-        current = {key: self.deps.state.certificates.get(key) for key in token.certificates}
-        return [
-            key for key, certificate in current.items() if certificate is None or token.write_access.covers(certificate)
-        ]
 
     async def _list_held_predecessors(
         self, report: HostReport, reported_keys: set[str], bindings: Sequence[CertificateAccessFilter]
@@ -211,9 +199,10 @@ class HostAccessInspector:
         return [
             certificate
             for certificate in found
-            if certificate is not None and not await self._list_other_hosts_with_certificate(certificate, plan.report)
+            if certificate is not None and not self._list_other_hosts_with_certificate(certificate, plan.report)
         ]
 
-    async def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
-        host_keys = await self.deps.references.find_keys(Relation.HOST_HAS_CERTIFICATE, certificate.key)
-        return [key.partition("/")[2] for key in host_keys if key != report.key]
+    def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
+        return sorted(
+            {host.report.host for host, _ in self.reports.list_holdings(certificate) if host.key != report.key}
+        )

@@ -23,6 +23,7 @@ from msgspec.structs import astuple, replace
 
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import Relation
@@ -60,6 +61,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     `by` is as in the audit log: `token <id>`, `ACME account <id>`. `program` is the product that the caller claims to
     be: `curl/8.5.0`. `version_issued_at` only tells downloads of different versions apart, so that each is stored.
     Earlier releases ignore and omit that field, so compare `at` to find the version that a caller holds.
+    `certificate_uid` is the UID that the certificate stores, so it is empty before format 27.
     """
 
     by: str
@@ -67,6 +69,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     program: str
     at: int
     version_issued_at: int = 0
+    certificate_uid: str = ""
 
     @property
     def when(self) -> datetime:
@@ -112,7 +115,8 @@ USAGE = Declaration[tuple[CertificateFetch, ...]](
     first_format=formats.COLLECTIONS,
     merge=_select_latest_callers,
     significant_part=lambda fetches: {
-        (fetch.caller, fetch.version_issued_at, fetch.at // _STORED_PRECISION_MS) for fetch in fetches
+        (fetch.caller, fetch.certificate_uid, fetch.version_issued_at, fetch.at // _STORED_PRECISION_MS)
+        for fetch in fetches
     },
     is_optional=True,
 )
@@ -138,7 +142,21 @@ class CertificateFetchLog:
 
     def latest_fetches(self, id: CertificateId) -> Sequence[CertificateFetch]:
         """Return the last three callers, latest first."""
-        return self._usage.table.get(id.key) or ()
+        return self._get_own_records(id.key)
+
+    def _get_own_records(self, key: str) -> Sequence[CertificateFetch]:
+        """Return the records under a key, except for downloads of other certificates that had the key."""
+        recorded = self._usage.table.get(key) or ()
+        certificate = self._state.certificates.get(key)
+        if certificate is None:
+            return recorded
+        return tuple(fetch for fetch in recorded if (fetch.certificate_uid or derive_uid(key)) == certificate.ref.uid)
+
+    async def copy_downloads(self, old_id: CertificateId, renamed: Certificate) -> None:
+        """As the leader, record a certificate's downloads under its new ID. Raises NotLeader, NoQuorum."""
+        await self.flush()
+        for fetch in self.latest_fetches(old_id):
+            self._publish_record(renamed.key, replace(fetch, certificate_uid=renamed.uid))
 
     def watch_downloads(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with each certificate key or token ID whose records change, while the block runs."""
@@ -190,13 +208,16 @@ class CertificateFetchLog:
             may_queue = len(self._pending) < _MAX_PENDING_RECORDS
         else:
             may_queue = pending.at < fetch.version_issued_at
-        if may_queue and _merge_into_latest_fetches(fetch, self._usage.table.get(key) or (), self._gap.restored_at):
+        if may_queue and _merge_into_latest_fetches(fetch, self._get_own_records(key), self._gap.restored_at):
             self._pending[pending_key] = fetch
 
     def _add_version(self, key: str, fetch: CertificateFetch) -> CertificateFetch:
-        """Return a download with the certificate's current version, unless the download predates that version."""
+        """Return a download with the certificate's UID, and its current version unless the download is older."""
         certificate = self._state.certificates.get(key)
-        if certificate is None or fetch.at < certificate.issued_at:
+        if certificate is None:
+            return fetch
+        fetch = replace(fetch, certificate_uid=fetch.certificate_uid or certificate.uid)
+        if fetch.at < certificate.issued_at:
             return fetch
         return replace(fetch, version_issued_at=certificate.issued_at)
 
@@ -268,7 +289,7 @@ class CertificateFetchLog:
 
     def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
         fetch = self._add_version(key, fetch)  # the sender may run an earlier release, or not know the version yet
-        recorded = self._usage.table.get(key) or ()
+        recorded = self._get_own_records(key)
         merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)
         if merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map

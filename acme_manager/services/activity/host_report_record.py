@@ -13,6 +13,8 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.identity import build_version_key
 from acme_manager.domain.hosts.host_report import (
     MAX_CRLS,
     AgentHostReport,
@@ -57,6 +59,10 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         """The key of the report: `<owner>/<host>`."""
         return f"{self.owner}/{self.report.host}"
+
+    def get_version_key(self, installed: InstalledCertificate) -> str:
+        """Return the version key of an installed certificate. Agents of earlier releases report no serial number."""
+        return build_version_key(self.owner, normalize_serial(installed.serial) or installed.fingerprint)
 
     def last_reported_at(self, installed: InstalledCertificate) -> int:
         """Return when one of its certificates was reported last."""
@@ -191,7 +197,9 @@ HOST_REPORTS = Declaration[HostReport](
     retention=Retention("Until the host is removed; at the limit of hosts, those that are offline longest are removed"),
     references={
         Relation.HOST_HAS_CERTIFICATE: lambda _key, host: [
-            installed.build_certificate_key(host.owner) for installed in host.report.certificates
+            name
+            for installed in host.report.certificates
+            for name in (installed.build_certificate_key(host.owner), host.get_version_key(installed))
         ],
         Relation.HOST_INSTALLS_CRLS_OF_ISSUER: lambda _key, host: [crl.issuer for crl in host.report.crls],
         Relation.HOST_REPORTS_WITH_TOKEN: lambda _key, host: host.senders,

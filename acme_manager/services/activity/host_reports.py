@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
@@ -56,7 +57,7 @@ from acme_manager.services.certificate_store.versions import RevocationLookup
 from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.services.state.serials import SerialIndex
-from acme_manager.util.concurrency import temporarily_append
+from acme_manager.util.concurrency import CooperativeIterator, temporarily_append
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -98,6 +99,7 @@ class HostReportRegistry:
         self._offline = set[str]()
         self._fully_offline: dict[str, set[str]] = {}  # by owner: hosts none of whose agents reports
         self._aging = TransitionSchedule()
+        self._by_certificate = collections.references.follow(Relation.HOST_HAS_CERTIFICATE)
         self._by_sender = collections.references.follow(Relation.HOST_REPORTS_WITH_TOKEN)
         self.sender_ids = self._by_sender.names  # of all tokens with which hosts have reported
         self._tlsa_ports: dict[str, Counter[int]] = {}  # by certificate key
@@ -191,10 +193,43 @@ class HostReportRegistry:
         installed_by_host = self._installed.get(id.key, {})
         return [(self._reports[key], installed_by_host[key]) for key in sorted(installed_by_host)]
 
-    def get_deployment(self, host_key: str, certificate_key: str) -> tuple[HostReport, InstalledCertificate] | None:
-        """Return a host's report with its entry for a certificate, if the host reports the certificate."""
-        installed = self._installed.get(certificate_key, {}).get(host_key)
-        return None if installed is None else (self._reports[host_key], installed)
+    def list_holdings(self, certificate: Certificate) -> list[tuple[HostReport, InstalledCertificate]]:
+        """Return the hosts that report a certificate under its ID, or a version of it under a former ID."""
+        by_id = self._installed.get(certificate.key, {})
+        version_keys = list_version_keys(certificate)
+        host_keys = set[str]().union(*map(self._by_certificate.get_keys, (certificate.key, *version_keys)))
+        holdings = []
+        for host in filter(None, map(self._reports.get, sorted(host_keys))):
+            named = by_id.get(host.key)
+            if named is not None:
+                holdings.append((host, named))
+            if named is None or host.get_version_key(named) not in version_keys:
+                holdings += [
+                    (host, installed)
+                    for installed in host.report.certificates
+                    if host.get_version_key(installed) in version_keys and not self._has_current_id(host, installed)
+                ]
+        return holdings
+
+    async def find_renamed_certificates(self, host: HostReport) -> list[Certificate]:
+        """Return the certificates that a host reports under a former ID."""
+        version_keys = {
+            host.get_version_key(installed)
+            for installed in host.report.certificates
+            if not self._has_current_id(host, installed)
+        }
+        if not version_keys:
+            return []
+        return [
+            certificate
+            async for certificate in CooperativeIterator(tuple(self._serials.certificates.records_of_owner(host.owner)))
+            if not version_keys.isdisjoint(list_version_keys(certificate))
+        ]
+
+    def _has_current_id(self, host: HostReport, installed: InstalledCertificate) -> bool:
+        """Return True if the certificate with the reported ID has the version. Imports can share a serial number."""
+        named = self._serials.certificates.get(installed.build_certificate_key(host.owner))
+        return named is not None and host.get_version_key(installed) in list_version_keys(named)
 
     def host_keys_with_certificate(self, certificate_key: str) -> KeysView[str]:
         """Return a view of the keys of the hosts that report a certificate, including offline hosts."""
@@ -213,12 +248,9 @@ class HostReportRegistry:
 
         Offline hosts count, because their services keep running.
         """
-        copies = [
-            copy
-            for installed in self._installed.get(id.key, {}).values()
-            for copy in (installed, installed.served)
-            if copy
-        ]
+        certificate = self._serials.certificates.get(id.key)
+        holdings = self.list_holdings(certificate) if certificate else self.hosts_with_certificate(id)
+        copies = [copy for _, installed in holdings for copy in (installed, installed.served) if copy]
         return frozenset(text for copy in copies for text in (normalize_serial(copy.serial), copy.fingerprint) if text)
 
     def all_reports(self) -> Mapping[str, HostReport]:

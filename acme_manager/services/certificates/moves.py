@@ -10,6 +10,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
@@ -19,11 +20,12 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
-from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.issued import detach_from_storage_path
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.restore_review import RestoreReviews
+from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.archive import CertificateArchive
 from acme_manager.services.certificate_store.versions import LoadedVersion
@@ -44,6 +46,7 @@ class CertificateMoves:
     certificates: CertificateService
     owners: OwnerDirectory
     reports: HostReportRegistry
+    fetches: CertificateFetchLog
     restore_reviews: RestoreReviews
     pending_moves: PendingMoves
 
@@ -179,7 +182,7 @@ class CertificateMoves:
         return bool(certificate.acme_account or self._find_online_host(certificate))
 
     def _find_online_host(self, certificate: Certificate) -> str:
-        for host, installed in self.reports.hosts_with_certificate(certificate.id):
+        for host, installed in self.reports.list_holdings(certificate):
             if not self.reports.is_offline(host, (installed,)):
                 return host.report.host
         return ""
@@ -219,14 +222,19 @@ class CertificateMoves:
             own_versions = await self._read_own_versions(old_id)
             async with self.pending_moves.record(PendingMove(source=old_id.key, target=new_id.key)):
                 if existing is None or existing.certificate.issued_at < current.issued_at:
-                    moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
+                    moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now)
                     self.issuing.attempts.delete_attempts(new_id)  # of a deleted certificate
-                    await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
+                    await store.write(
+                        detach_from_storage_path(attrs.evolve(stored, certificate=moved)), expected=version
+                    )
                 else:
                     moved = existing.certificate
                     store.publish(existing)
                 orders = self.issuing.open_orders
-                await orders.revocations.move_copies(own_versions, moved, list_current_and_previous_serials(moved))
+                await orders.revocations.move_copies(own_versions, moved, [normalize_serial(moved.serial)])
+                if new_id.owner == old_id.owner:
+                    await orders.revocations.copy_predecessors(old_id, own_versions, moved)
+                    await self.fetches.copy_downloads(old_id, moved)
                 await orders.withdraw(old_id)
                 await store.purge(old_id)
         return moved

@@ -63,7 +63,9 @@ ENDPOINT_RESULTS = Declaration[EndpointState](
     sharing=ShareValues("endpoint-state/"),
     retention=Retention("Until the next check, or until the endpoint is deleted"),
     references={
-        Relation.ENDPOINT_SERVES_CERTIFICATE: lambda _key, state: [served.managed for served in state.certificates]
+        Relation.ENDPOINT_SERVES_CERTIFICATE: lambda _key, state: [
+            name for served in state.certificates for name in (served.managed, served.version_key)
+        ]
     },
     writes=Writes.PERIODIC,
     first_format=formats.COLLECTIONS,

@@ -12,6 +12,7 @@ import msgspec
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
@@ -100,19 +101,23 @@ class HolderFinder:
 
     async def list_holders(self, certificate: Certificate, relation: Relation, now: datetime) -> list[Holder]:
         """Return the holders with a relation to a certificate. Offline hosts count: their services keep running."""
+        if relation is Relation.HOST_HAS_CERTIFICATE:
+            return [
+                self.build_host_holder(host, installed, certificate, now)
+                async for host, installed in CooperativeIterator(self.reports.list_holdings(certificate))
+            ]
+        keys = set[str]()
+        for name in (certificate.key, *list_version_keys(certificate)):
+            keys.update(await self.references.find_keys(relation, name))
         holders: list[Holder] = []
-        async for key in CooperativeIterator(await self.references.find_keys(relation, certificate.key)):
+        async for key in CooperativeIterator(sorted(keys)):
             holders += self._iter_holders_in_record(certificate, relation, key, now)
         return holders
 
     def _iter_holders_in_record(
         self, certificate: Certificate, relation: Relation, key: str, now: datetime
     ) -> Iterator[Holder]:
-        if relation is Relation.HOST_HAS_CERTIFICATE:
-            deployment = self.reports.get_deployment(key, certificate.key)
-            if deployment is not None:
-                yield self.build_host_holder(*deployment, certificate, now)
-        elif relation is Relation.ACME_CLIENT_HAS_CERTIFICATE:
+        if relation is Relation.ACME_CLIENT_HAS_CERTIFICATE:
             yield build_acme_client_holder(certificate, now)
         elif relation is Relation.API_CLIENT_HAS_CERTIFICATE:
             yield from self.iter_api_clients(certificate)
@@ -128,7 +133,7 @@ class HolderFinder:
         versions = {
             normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
             for served in status.state.certificates
-            if served.managed == certificate.key
+            if served.managed == certificate.key or served.version_key in list_version_keys(certificate)
         }
         if versions:
             yield Holder(
@@ -142,11 +147,10 @@ class HolderFinder:
 
     def iter_api_clients(self, certificate: Certificate) -> Iterator[Holder]:
         """Yield the callers that have downloaded a certificate, other than its agents and ACME clients."""
-        hosts = self.reports.all_reports()
-        host_keys = self.reports.host_keys_with_certificate(certificate.key)
+        holdings = self.reports.list_holdings(certificate)
         for fetch in self.fetches.latest_fetches(certificate.id):
             token_id = fetch.by.removeprefix("token ")
-            is_agent = any(token_id in hosts[key].senders for key in host_keys)
+            is_agent = any(token_id in host.senders for host, _ in holdings)
             if not is_agent and not fetch.by.startswith("ACME account"):
                 yield _build_api_client_holder(fetch, certificate)
 

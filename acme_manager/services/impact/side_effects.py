@@ -19,6 +19,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.services.certificate_store.archive import CertificateArchive, compute_id_digest
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
@@ -37,6 +38,7 @@ class SideEffectFinder:
     is_key_pinned: Callable[[Certificate], bool]
     versions: CertificateVersionStore
     archive: CertificateArchive
+    unrevoked: UnrevokedCertificates
     _key_hash_by_fingerprint: dict[str, bytes] = attrs.field(factory=dict, init=False)  # empty if unreadable
 
     async def describe_key_replacement(self, certificates: Iterable[Certificate]) -> list[str]:
@@ -85,6 +87,9 @@ class SideEffectFinder:
                 continue
             if archived.expires_at is not None and archived.expires_at > self.deps.clock.now():
                 descriptions[current.key].append(f"{current.key} (deletion ID {entry.deletion_id})")
+        for renamed, deleted in await self.unrevoked.find_predecessors_from_former_ids(selected):
+            if access.covers(deleted):
+                descriptions[renamed.key].append(f"{renamed.key} before its rename (serial number {deleted.serial})")
         return descriptions
 
     async def _find_with_same_key(

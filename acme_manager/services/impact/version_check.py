@@ -154,7 +154,7 @@ class VersionChecker:
         """Return the names that holders may need. Only a monitored endpoint says which single name it needs."""
         certificate = current.certificate
         requested_names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
-        hosts = self.reports.hosts_with_certificate(certificate.id)
+        hosts = self.reports.list_holdings(certificate)
         names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
         needs_all_names = bool(hosts or certificate.acme_account or self.fetches.latest_fetches(certificate.id))
         # Whether the CA adds the same names again shows only in an issued candidate.

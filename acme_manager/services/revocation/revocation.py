@@ -21,8 +21,8 @@ from acme_manager.domain.certificates.certificate import (
     CertificateId,
     StoredCertificate,
 )
-from acme_manager.domain.certificates.identity import is_replacement
-from acme_manager.domain.certificates.issued import IssuedCertificate, attach_previous_certificates
+from acme_manager.domain.certificates.identity import is_replacement, is_same_certificate
+from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCertificate, attach_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
@@ -42,6 +42,7 @@ from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.certificate_store.archive import (
     CertificateArchive,
+    compute_deletion_id,
 )
 from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.certificate_store.predecessors import PathHistory
@@ -229,7 +230,8 @@ class RevocationService:
             if version.is_predecessor and version.info.valid and version.stored is not None:
                 deleted = version.stored.certificate
                 is_replaced = any(is_replacement(stored.certificate, deleted) for stored in compromised)
-                if is_replaced or extract_leaf_public_key(version.stored.cert) in public_keys:
+                has_same_key = extract_leaf_public_key(version.stored.cert) in public_keys
+                if (is_replaced or has_same_key) and not await self.unrevoked.has_current_record(version):
                     included.append(version)
         return included
 
@@ -271,19 +273,27 @@ class RevocationService:
 
         Raises StorageUnavailable, StorageDenied.
         """
-        new_id = target.id
         for version in versions:
             if version.stored is None or version.info.unrevoked or not version.info.valid:
                 continue
             if version.info.serial not in serials_in_record:
-                moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name, uid=target.uid)
-                if not new_id.name:  # an earlier version may have another domain, which would give another ID
-                    moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
-                await self.unrevoked.save_copy(
-                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved)), overwrite=True
-                )
+                await self.unrevoked.save_copy(_relocate(version, target.id, target.uid), overwrite=True)
             if version.has_copy and version.stored.certificate.key != target.key:
                 await self.unrevoked.remove_copy(version.stored.certificate.id, version.info.serial)
+
+    async def copy_predecessors(
+        self, old_id: CertificateId, own_versions: Sequence[LoadedVersion], renamed: Certificate
+    ) -> None:
+        """Keep the deleted certificates that a key compromise includes revocable under a certificate's new ID."""
+        if not renamed.uid:  # before format 27, the copies would count as the certificate's own versions
+            return
+        for version in await self.find_compromised_predecessors(old_id, own_versions, RevocationReason.keyCompromise):
+            if version.stored is not None and not version.info.unrevoked:
+                deleted = version.stored.certificate
+                copy = _relocate(version, renamed.id, deleted.uid or compute_deletion_id(deleted))
+                await self.unrevoked.save_copy(attrs.evolve(copy, info=replace(copy.info, version=NO_STORAGE_VERSION)))
+                if version.info.version == NO_STORAGE_VERSION:  # the copy from an earlier rename
+                    await self.unrevoked.remove_copy(old_id, version.info.serial)
 
     async def attach_other_certificates(
         self, new_record: StoredCertificate, newest_version: int, newest_record: StoredCertificate | None = None
@@ -308,6 +318,10 @@ class RevocationService:
                 earlier = [version for version in earlier if version.info.version not in destroyed_numbers]
             if current.stored is not None and not current.stored.issued and newest_version > 1:
                 earlier = [version for version in await self.read_own_versions(id) if not version.has_copy]
+            if current.stored is None and new_record.issued:  # moved to a deleted certificate's path
+                arriving = self.versions.wrap_stored_version(NO_STORAGE_VERSION, new_record)
+                brought = self.versions.list_other_valid_certificates(arriving, id)
+                earlier = [version for version in brought if version.info.version == NO_STORAGE_VERSION]
             valid_by_serial = {version.info.serial: version for version in (*earlier, current) if version.info.valid}
             valid_by_serial.pop(normalize_serial(new_record.certificate.serial), None)
             version_by_issued = {
@@ -379,6 +393,15 @@ def report_unrevoked_import(id: CertificateId, serial: str) -> None:
         key=id.key,
         serial=serial,
     )
+
+
+def _relocate(version: LoadedVersion, new_id: CertificateId, uid: str) -> LoadedVersion:
+    """Return a readable version with another ID and UID."""
+    assert version.stored is not None
+    moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name, uid=uid)
+    if not new_id.name:  # an earlier version may have another domain, which would give another ID
+        moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
+    return attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
 
 
 def _fill_in_from_copy(version: LoadedVersion, copy: LoadedVersion | None) -> LoadedVersion:
@@ -510,6 +533,34 @@ class UnrevokedCertificates:
         """Return the copies of one certificate's versions that are still valid."""
         copies = [(copy, copy.stored) for copy in await self._read_folder(id) if copy.info.valid]
         return [copy for copy, stored in copies if stored is not None and stored.certificate.id.key == id.key]
+
+    async def has_current_record(self, version: LoadedVersion) -> bool:
+        """Return True if a version belongs to a certificate that exists, for example after a restoration."""
+        assert version.stored is not None, "see _copy_key"
+        deleted = version.stored.certificate
+        async for record in CooperativeIterator(tuple(self.deps.state.certificates.records_of_owner(deleted.owner))):
+            if is_same_certificate(record, deleted):
+                return True
+        return False
+
+    async def find_predecessors_from_former_ids(
+        self, certificates: Sequence[Certificate]
+    ) -> list[tuple[Certificate, Certificate]]:
+        """Return each renamed certificate with each valid deleted certificate that the rename has copied."""
+        folder = (certificates[0].id,) if len(certificates) == 1 else ()
+        copy_keys = await self.copies.stored.list_names(keys.UNREVOKED.build_key(*folder))
+        folders = {key.rpartition("/")[0] for key in copy_keys}
+        found = []
+        async for certificate in CooperativeIterator(certificates):
+            if keys.UNREVOKED.build_key(certificate.id) not in folders:
+                continue
+            for copy in await self.list_valid_copies(certificate.id):
+                if copy.stored is None or copy.info.version != NO_STORAGE_VERSION:
+                    continue
+                deleted = copy.stored.certificate
+                if deleted.uid != certificate.uid and not await self.has_current_record(copy):
+                    found.append((certificate, deleted))
+        return found
 
     async def list_certificates_of_owner(self, owner: str | None) -> Sequence[Certificate]:
         """Return the certificates in the valid copies of an owner, or (None) of all. Also raises InvalidRequest."""

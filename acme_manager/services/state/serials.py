@@ -40,6 +40,7 @@ class SerialIndex:
 
     def __init__(self, shared: SharedMap, certificates: ObservableTable[Certificate]) -> None:
         self._shared = shared
+        self.certificates = certificates
         self._index = LazyCertificateIndex(certificates, list_current_and_previous_serials)
         self.ensure_built = self._index.ensure_built
         self.revoking_issuers: set[str] = set()  # includes deleted issuers

@@ -246,7 +246,8 @@ def _describe_object(viewer: Viewer, token_names: Mapping[str, str], entry: Audi
 def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:
     certificate_id = CertificateId.from_key(entry.object)
     page_url = build_certificate_page_url(certificate_id)
-    if current_services().certificates.actions.list(viewer.read_access, entry.object):
+    visible = current_services().certificates.actions.list(viewer.read_access, entry.object)
+    if any(entry.object_uid in {"", certificate.ref.uid} for certificate in visible):
         return AuditObject(entry.object, link=page_url)
     is_deletion = entry.action == DELETE_ACTION and not entry.refused
     if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):

@@ -49,7 +49,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         key_generator=determine_who_generates_key(certificate),
         agent_hosts=[
             host.report.host
-            for host, installed in current_services().activity.reports.hosts_with_certificate(certificate.id)
+            for host, installed in current_services().activity.reports.list_holdings(certificate)
             if installed.listed
         ],
         key_readers=readers,

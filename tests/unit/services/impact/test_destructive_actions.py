@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import random
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 
@@ -28,7 +29,7 @@ from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.api.issuer_settings import CA, DNS, use_memory_dns
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.operating import make_runner
-from tests.unit.services.world import ALICE, certificate_params, token_params
+from tests.unit.services.world import ALICE, MovableClock, certificate_params, token_params
 
 NAMES = ("www", "mail")
 WWW = {"certificates": ["alice/www"]}
@@ -121,11 +122,14 @@ class Installation:
     async def reuse_names(self):
         """Give `www` the certificate that clients know as `mail`, and `mail` an unrelated certificate."""
         await self.add_host("host-0", "mail", (await self.create_token())[1])
+        self.world.base.clock.at += timedelta(seconds=1)  # the time of a download tells which version it returned
         await self.send("POST /certificate/renew?owner=alice", {"name": "mail"})
         await self.send("DELETE /certificate/www?owner=alice")
         await self.rename("mail", "www")
         await self.send("POST /certificate/renew?owner=alice", {"name": "www"})
-        await self.send("POST /certificate?owner=alice", {"issuer": "test", "domain": "new.example.com", "name": "mail"})
+        await self.send(
+            "POST /certificate?owner=alice", {"issuer": "test", "domain": "new.example.com", "name": "mail"}
+        )
 
     async def add_acme_client(self):
         token, _ = await self.create_token(domains=("*.example.com",))
@@ -214,7 +218,7 @@ PERFORMERS = {
 
 @asynccontextmanager
 async def open_installation(seed):
-    async with open_acme_test_server(lookup=MemoryLookup({}, ["example.com"])) as server:
+    async with open_acme_test_server(lookup=MemoryLookup({}, ["example.com"]), clock=MovableClock()) as server:
         deps = server.world.base
         use_memory_dns(deps)
         test_issuer = ConfiguredIssuer(deps.context.settings.issuers["test"], server.world.ca)  # with HTTP-01
@@ -254,7 +258,9 @@ async def test_preview_names_everything_that_breaks(action, seed):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
-@pytest.mark.parametrize("action", ["revoke certificate", "revoke_earlier certificate", "revoke in bulk", "revoke host"])
+@pytest.mark.parametrize(
+    "action", ["revoke certificate", "revoke_earlier certificate", "revoke in bulk", "revoke host"]
+)
 async def test_preview_follows_renamed_and_recreated_certificates(action, seed):
     async with open_installation(f"{action} {seed}") as site:
         await site.reuse_names()
