@@ -174,7 +174,12 @@ async def check_declarations() -> Response:
             )
     services = current_services()
     checker = DeclarationChecker(
-        services.access.teams, services.access.tokens, services.certificates.actions, services.certificate_moves, token
+        services.access.teams,
+        services.access.tokens,
+        services.certificates.actions,
+        services.certificate_moves,
+        services.limits.rate_limits,
+        token,
     )
     credentials = await check_dns_credentials_declarations(params.dns_credentials)
     issuers = await check_issuer_declarations(params.issuers, params.dns_credentials)
@@ -207,9 +212,9 @@ async def check_declarations() -> Response:
 
 async def _check_team_inheritance(declared: TeamDeclaration, result: DeclarationResult) -> None:
     inheritance = await describe_team_inheritance(declared.owner)
-    if inheritance:
-        with result.collect_errors():
-            reject_unconfirmed_inheritance(declared.owner, declared.to_team(), inheritance)
+    with result.collect_errors():
+        reject_unconfirmed_inheritance(declared.owner, declared.to_team(), inheritance)
+        if inheritance:
             result.warnings.append(inheritance)
 
 

@@ -52,6 +52,11 @@ def can_owner_use_credentials(
     )
 
 
+def is_reserved_for_owner(credentials: DnsCredentials, owner: str) -> bool:
+    """Return whether a set of credentials lists an owner by name, and not only through a wildcard."""
+    return owner.lower() in map(str.lower, credentials.owners)
+
+
 def _matches_owner_case_sensitively(owner: str, credentials: DnsCredentials) -> bool:
     return any(fnmatchcase(owner, pattern) for pattern in credentials.owners)
 

@@ -34,6 +34,11 @@ class Relation(enum.Enum):
     ACCOUNT_OF_TEAM = enum.auto()
     APPROVAL_DECIDED_BY_TEAM = enum.auto()
     APPROVAL_OF_TEAM = enum.auto()
+    CERTIFICATE_OF_TEAM = enum.auto()
+    DELETED_CERTIFICATE_OF_TEAM = enum.auto()
+    DNS_CREDENTIALS_RESERVED_FOR_TEAM = enum.auto()
+    ENDPOINT_OF_TEAM = enum.auto()
+    PENDING_CSR_OF_TEAM = enum.auto()
     TOKEN_OF_TEAM = enum.auto()
 
     ACME_CLIENT_ORDERS_FROM_ISSUER = enum.auto()
@@ -75,6 +80,7 @@ CERTIFICATE_REFERENCES: References[Certificate] = {
     Relation.ACME_CLIENT_ORDERS_FROM_ISSUER: (  # the client's directory URL may have the name
         lambda _key, certificate: [certificate.issuer] if certificate.acme_account else []
     ),
+    Relation.CERTIFICATE_OF_TEAM: lambda _key, certificate: [certificate.owner],
     Relation.CERTIFICATE_ORDERED_BY_ACCOUNT: lambda _key, certificate: [certificate.acme_account],
     Relation.CERTIFICATE_RENEWED_BY_ISSUER: lambda _key, certificate: [certificate.next_issuer],
     Relation.CERTIFICATE_SIGNED_BY_ISSUER: lambda _key, certificate: [certificate.actual_issuer],

@@ -5,30 +5,24 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.restrictions import lists_issuer_literally
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import Conflict
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.impact.effects import TEAM_LEFTOVERS
 from acme_manager.util.concurrency import CooperativeIterator
 
 
 async def describe_team_inheritance(owner: str) -> str:
     """Return what a new team can't avoid receiving from a deleted team; empty if nothing. Raises Unavailable."""
-    services = current_services()
-    teams = services.access.teams
+    teams = current_services().access.teams
     if not teams.is_deleted(owner):
         return ""
-    counts = {
-        "certificates": services.certificates.actions.count_for_owner(owner),
-        "deleted certificates": len(
-            await services.certificates.deleted.list_sources(CertificateAccessFilter(owner), ())
-        ),
-        "tokens": len(services.access.team_deletion.list_team_tokens(owner)),
-        "endpoints": services.endpoints.registry.count_of_owner(owner),
-    }
+    teams.deps.state.require_loaded(owner)
+    references = teams.deps.references
+    counts = {noun: len(await references.find_keys(relation, owner)) for relation, noun in TEAM_LEFTOVERS.items()}
     remaining = ", ".join(f"{noun} ({count:,})" for noun, count in counts.items() if count)
     if not remaining:
         return ""
@@ -36,13 +30,23 @@ async def describe_team_inheritance(owner: str) -> str:
 
 
 def reject_unconfirmed_inheritance(owner: str, team: Team, inheritance: str) -> None:
-    """Raise Conflict if an inheritance would go to other groups than those of the deleted team."""
-    predecessor = current_services().access.identities.get(ObjectKind.TEAM, owner)
-    if inheritance and set(team.groups) != set(predecessor.groups):
+    """Raise Conflict if an inheritance would go to a group that the deleted team did not have.
+
+    A successor without groups gives nobody access, so its first groups need the confirmation instead.
+    """
+    access = current_services().access
+    identity = access.identities.get(ObjectKind.TEAM, owner)
+    if set(team.groups) <= set(identity.groups):
+        return
+    existing = access.teams.list_teams().get(owner) if identity.has_leftovers else None
+    if existing is not None and not existing.groups:
+        inheritance = f"its first members get what the deleted team '{owner}' has left, with any private keys"
+    if inheritance:
+        command = "create" if existing is None else "update"
         raise Conflict(
             f"the team needs confirmation, because {inheritance}. Choose another name, or confirm that the team "
-            "inherits all this, and also the deleted team's approval decisions, silences and audit log: use the "
-            "checkbox in the web UI, 'acme-manager team create --inherit', or inherit=true in the API"
+            "inherits all this, and also the approval decisions, silences and audit log of all deleted teams with this "
+            f"name: use the checkbox in the web UI, 'acme-manager team {command} --inherit', or inherit=true in the API"
         )
 
 

@@ -38,14 +38,15 @@ async def change_team_with_audit(owner: str, update: Callable[[Team], Team], *, 
         if teams.is_deleted(owner) and not was_deleted:
             raise Conflict(f"the team '{owner}' has just been deleted: to create a new team, repeat the request")
         team = update(current)
-        reject_unconfirmed_inheritance(owner, team, inheritance)
+        if not inherit:
+            reject_unconfirmed_inheritance(owner, team, inheritance)
         changes = describe_field_changes(before, _get_team_audit_fields(team)) or "nothing"
         if inherit:
             changes += "; inherits from deleted teams with this name"
         request.set_audit_detail(describe_save(changes, is_new=before is None))
         return team
 
-    await teams.update_team(owner, audited_update, inherit=inherit)
+    await teams.update_team(owner, audited_update, inherit=inherit, has_leftovers=bool(inheritance))
 
 
 async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:

@@ -56,6 +56,11 @@ group = Group(
     acme-manager team delete shop
     """,
 )
+_inherit_option = click.option(
+    "--inherit",
+    is_flag=True,
+    help="Inherit the certificates, keys, tokens, approval decisions and history of all deleted teams with this name.",
+)
 _team_argument = click.argument("name", metavar="TEAM")
 _setting_options = combine_options(
     list_option("--group", "groups", metavar="GROUP", help="The single sign-on groups whose users are members."),
@@ -120,11 +125,7 @@ def _print_team(team: JsonObject) -> None:
 )
 @_team_argument
 @_setting_options
-@click.option(
-    "--inherit",
-    is_flag=True,
-    help="Inherit the certificates, keys, tokens, approval decisions and history of a deleted team with this name.",
-)
+@_inherit_option
 @click.pass_obj
 def create_team(session: Session, /, name: str, inherit: bool, **settings: Any) -> None:
     """Create a team. A limit that you omit does not apply."""
@@ -154,22 +155,27 @@ def create_team(session: Session, /, name: str, inherit: bool, **settings: Any) 
     metavar="SETTING",
     help=f"Remove a setting: {', '.join(_EMPTY_SETTINGS).replace('_', '-')}.",
 )
+@_inherit_option
 @dry_run_option
 @click.pass_obj
-def update_team(session: Session, /, name: str, clear: tuple[str, ...], **settings: Any) -> None:
+def update_team(session: Session, /, name: str, inherit: bool, clear: tuple[str, ...], **settings: Any) -> None:
     """Change a team.
 
     Settings that you omit stay as they are. A list replaces the whole current list.
     """
     changes = {field: empty for field, empty in _EMPTY_SETTINGS.items() if field.replace("_", "-") in clear}
     changes.update(omit_unset(settings))
-    if not changes:
+    if not changes and not inherit:
         raise InvalidInput("no change was given", "Run 'acme-manager team update --help' to see the settings.")
     client = session.admin_client
     path = build_path("team", name)
     team = client.get(path)
-    confirm_update(session, f"Update the team '{name}'", yes=True, objects=describe_changes(team, changes), impacts=())
-    client.put(path, {**{field: team[field] for field in _EMPTY_SETTINGS}, **changes})  # PUT clears some omitted fields
+    descriptions = list(describe_changes(team, changes))
+    if inherit:
+        descriptions.append("Inherits from all deleted teams with this name")
+    confirm_update(session, f"Update the team '{name}'", yes=True, objects=descriptions, impacts=())
+    body = {field: team[field] for field in _EMPTY_SETTINGS} | changes  # PUT clears some omitted fields
+    client.request("PUT", path, query={"inherit": True} if inherit else None, body=body)
     session.print_result(client.get(path), f"Updated the team '{name}'.")
 
 

@@ -188,8 +188,10 @@ def _plan_declaration(
         yield Change("create", kind, name, declaration.settings, keys, note="; ".join(notes))
         return
     if source_name:
-        note = _describe_rename(declaration, existing)
-        yield Change("rename", kind, name, declaration.settings, existing=existing, note=note)
+        notes = [_describe_rename(declaration, existing)]
+        if result.get("required_deletions"):
+            notes += result.get("warnings", ())
+        yield Change("rename", kind, name, declaration.settings, existing=existing, note="; ".join(notes))
     changed_keys = [field.key for field in kind.fields if field.api_key in result["changed_fields"]]
     if not result["replaces"]:
         if changed_keys:

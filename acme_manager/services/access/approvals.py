@@ -6,7 +6,7 @@ that issuer need none, so renewals are never blocked.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from operator import attrgetter
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalParticipant, ApprovalRequest, ApprovalStatus
 from acme_manager.domain.access.origin import CreatorRole
+from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
@@ -71,11 +72,22 @@ class Approvals:
         held = self.get_held_names(owner, issuer) if missing else set()
         return {name: teams for name, teams in missing.items() if name not in held}
 
-    def get_held_names(self, owner: str, issuer: str) -> set[str]:
+    def will_need_approval(self, owner: str, issuer: str, name: str, declared_teams: Mapping[str, Team]) -> bool:
+        """Return True if a name that the owner doesn't hold needs approval once the declared teams are saved."""
+        if name in declared_teams.get(owner, self._deps.state.get_team(owner)).agreed:
+            return False
+        teams = set(self._store.find_protecting_teams(owner, name)) - declared_teams.keys()
+        teams.update(other for other, team in declared_teams.items() if other != owner and team.protects_name(name))
+        return bool(self._omit_approving_teams(owner, issuer, name, teams))
+
+    def get_held_names(self, owner: str, issuer: str, ignored_keys: Collection[str] = ()) -> set[str]:
         """Return the names in the owner's certificates from an issuer, or from `ALL_ISSUERS`."""
         held = set[str]()
         for certificate in self._deps.state.certificates.records_of_owner(owner):
-            if issuer in {ALL_ISSUERS, certificate.issuer, certificate.next_issuer}:
+            if (
+                issuer in {ALL_ISSUERS, certificate.issuer, certificate.next_issuer}
+                and certificate.key not in ignored_keys
+            ):
                 held.update(collect_certificate_names(certificate.domain, certificate.san))
         return held
 
@@ -273,6 +285,9 @@ class Approvals:
         teams = self._store.find_protecting_teams(owner, name)
         if not teams or self._deps.state.team_index.is_name_approved(owner, name):
             return []
+        return self._omit_approving_teams(owner, issuer, name, teams)
+
+    def _omit_approving_teams(self, owner: str, issuer: str, name: str, teams: Iterable[str]) -> Sequence[str]:
         request = self._store.get_request(owner, issuer, name)
         return [team for team in teams if request is None or not request.is_approved_by(team)]
 

@@ -47,7 +47,7 @@ _TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams pa
 class CertificateAuthorizer:
     """The rules for who may hold which names. Any node can check them; only the leader knows the orders in progress.
 
-    `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA. In a dry run,
+    `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA. With `is_plan`,
     `declared_teams` take the place of the stored teams, and `planned_removals` don't count towards quotas.
     """
 
@@ -55,6 +55,7 @@ class CertificateAuthorizer:
     approvals: Approvals
     open_order_keys: Callable[[], Iterable[str]]
     get_reached_deletion_limit: Callable[[str], int | None]  # by owner
+    is_plan: bool = False
     declared_teams: Mapping[str, Team] = attrs.field(factory=dict)
     planned_removals: Counter[str] = attrs.field(factory=Counter, init=False)  # numbers of certificates, by owner
     _reservations: dict[str, Counter[str]] = attrs.field(factory=dict, init=False)  # by owner and certificate key
@@ -269,12 +270,13 @@ class CertificateAuthorizer:
             return
         if self._is_renewal_with_new_account(requested):
             return
-        usage = f"{stored} certificates"
-        if in_progress:
+        usage = f"has {stored} certificates"
+        if self.is_plan:
+            usage = f"would have at least {stored + in_progress + 1} certificates with this plan"
+        elif in_progress:
             usage += f" and {in_progress} in progress"
         raise NameNotAllowed(
-            f"'{owner}' has {usage}, and its certificate quota is {quota}. Delete unused certificates, or "
-            f"{_TEAM_ADVICE}",
+            f"'{owner}' {usage}, and its certificate quota is {quota}. Delete unused certificates, or {_TEAM_ADVICE}",
             requested.identifiers[0].value,
         )
 

@@ -106,10 +106,13 @@ class TeamStore:
         """Create or replace a team. Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied."""
         await self.update_team(owner, lambda _: team)
 
-    async def update_team(self, owner: str, transform: Callable[[Team], Team], *, inherit: bool = False) -> None:
+    async def update_team(
+        self, owner: str, transform: Callable[[Team], Team], *, inherit: bool = False, has_leftovers: bool = False
+    ) -> None:
         """Apply a function to the stored team, and store the result. Raises the errors of `save_team`.
 
-        With `inherit`, the team gets the decisions and the history of deleted teams with its name.
+        With `inherit`, the team gets the decisions and the history of deleted teams with its name. `has_leftovers`
+        is recorded in the identity of a successor.
         """
         keys.TEAM.build_path(self.deps.certificate_prefix, owner)  # validates the name
 
@@ -124,7 +127,7 @@ class TeamStore:
                 await self._teams.reread(owner)  # the outcome of a deletion or creation may have been unknown
             if self.is_deleted(owner):
                 transform_and_validate(None)  # a refused request changes nothing
-                await self.identities.prepare_creation(ObjectKind.TEAM, owner)
+                await self.identities.prepare_creation(ObjectKind.TEAM, owner, has_leftovers=has_leftovers)
             await self._teams.edit(owner, transform_and_validate)
             if inherit:
                 await self.identities.inherit(ObjectKind.TEAM, owner)

@@ -7,6 +7,7 @@ from functools import partial
 import attrs
 
 from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
+from acme_manager.domain.relations import Relation
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration
 from acme_manager.services.access.access_review import AccessReviewer, RevocationAnalyzer
@@ -100,6 +101,7 @@ def build_access_services(
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
     csrs = PendingCsrStore(deps)
+    deps.references.add_storage_lookup(Relation.PENDING_CSR_OF_TEAM, csrs.list_certificate_keys)
     reviewer = AccessReviewer(
         deps=deps,
         audit=audit,

@@ -66,6 +66,10 @@ class PendingCsrStore:
             stored[key] async for key in CooperativeIterator(sorted(stored)) if not await self._is_answered(stored[key])
         ]
 
+    async def list_certificate_keys(self, owner: str) -> Sequence[str]:
+        """Return the keys of the certificates for which an owner has a pending CSR."""
+        return [pending.certificate.key for pending in await self.list_of_owner(owner)]
+
     async def put(self, pending: PendingCsr) -> None:
         """Store a CSR in place of any other. Raises Conflict if its owner has too many CSRs."""
         owner = pending.certificate.owner
@@ -175,6 +179,6 @@ PENDING_CSRS = Declaration[PendingCsr](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the certificate is imported, or the CSR is canceled"),
-    references=NotIndexed("The records are only in storage, where lock-outs and access reviews list them by owner"),
+    references=NotIndexed("The records are only in storage, where a lookup lists them by owner"),
     has_secrets=True,
 )

@@ -5,7 +5,7 @@ Nothing is written. Tokens and certificates are checked against the declared tea
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -41,6 +41,7 @@ from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.moves import CertificateMoves
+from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.orders import changes
 from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
 from acme_manager.services.preflight.validation import check_token_may_modify
@@ -81,7 +82,7 @@ _PlannedCertificate = tuple[Certificate, CertificateParams, DeclarationResult]
 class DeclarationChecker:
     """Checks the declarations of one request, on any node. Check the teams first.
 
-    Approvals are not checked, because they are requested when the certificate is ordered. `token` is the
+    Approvals are requested when a certificate is ordered, so they are checked only for swaps. `token` is the
     caller, or None for an administrator. A token learns nothing about the resources of other owners.
     """
 
@@ -91,6 +92,7 @@ class DeclarationChecker:
         tokens: Tokens,
         certificates: CertificateService,
         moves: CertificateMoves,
+        limits: OrderRateLimiter,
         token: Token | None,
     ) -> None:
         self.token = token
@@ -99,6 +101,7 @@ class DeclarationChecker:
         self._tokens = tokens
         self._certificates = certificates
         self._moves = moves
+        self._limits = limits
         self._declared_teams: dict[str, Team] = {}
         self._existing_owners = teams.owners.list_owners()
         self._new_owners: dict[str, str] = {}  # by the form in which similar names are equal
@@ -109,6 +112,9 @@ class DeclarationChecker:
 
     def _get_caller(self, owner: str) -> Token:
         return self.token or build_administrator_token(owner)
+
+    def _get_team(self, owner: str) -> Team:
+        return self._declared_teams.get(owner, self._deps.state.get_team(owner))
 
     def require_own_owner(self, owner: str) -> None:
         """Raise InvalidRequest if the caller is a token of another owner. Call this before any lookup."""
@@ -196,7 +202,7 @@ class DeclarationChecker:
         else:
             return
         token = set_token_renewal_period(token, None if validity.renewable is None else now + validity.renewable)
-        team = self._declared_teams.get(params.username, self._deps.state.get_team(params.username))
+        team = self._get_team(params.username)
         check_token_lifetime(team, token, now)
 
     async def check_certificates(
@@ -206,7 +212,7 @@ class DeclarationChecker:
 
         Quotas are counted in the order in which a plan is applied: first the moves, then the orders.
         """
-        authorizer = attrs.evolve(self._certificates.authorization, declared_teams=self._declared_teams)
+        authorizer = attrs.evolve(self._certificates.authorization, is_plan=True, declared_teams=self._declared_teams)
         deletions_by_owner = await self._group_deletions(deleted_ids)
         results = [DeclarationResult() for _ in declarations]
         moves: list[_PlannedCertificate] = []
@@ -229,6 +235,7 @@ class DeclarationChecker:
                         reservations.enter_context(authorizer.reserve_quota(ordered))
                         await self._check_profile(ordered.owner, params, ordered.next_issuer)
                 authorizer.planned_removals.update(_iter_former_owners(stage))
+        await self._check_swaps([*moves, *orders])
         async for (_, params, _), result in CooperativeIterator(zip(declarations, results, strict=True)):
             self._defer_errors_about_planned_settings(params, result)
         return results
@@ -247,12 +254,61 @@ class DeclarationChecker:
         self, authorizer: CertificateAuthorizer, ordered: Certificate, deletions: list[str], result: DeclarationResult
     ) -> None:
         """Move as many of the owner's planned deletions into the result as the certificate needs."""
-        team = self._declared_teams.get(ordered.owner, self._deps.state.get_team(ordered.owner))
+        team = self._get_team(ordered.owner)
         if not deletions or list_disallowed_names(team.names, ordered.identifiers):
             return  # a name outside the team's patterns is allowed only until its certificate is deleted
         while deletions and not authorizer.fits_quota(ordered):
             result.required_deletions.append(deletions.pop())
             authorizer.planned_removals[ordered.owner] += 1
+
+    async def _check_swaps(self, planned: Sequence[_PlannedCertificate]) -> None:
+        """Refuse to delete a certificate for a replacement that can't be issued immediately."""
+        certificates = self._deps.state.certificates
+        order_counts = Counter[str]()
+        async for ordered, _, result in CooperativeIterator(planned):
+            current = certificates.get(result.moved_from or result.id)
+            if current is None or set(current.identifiers) != set(ordered.identifiers):
+                order_counts[ordered.owner] += 1
+        deleted_keys = set[str]()
+        async for ordered, _, result in CooperativeIterator(planned):
+            if result.errors or not result.required_deletions:
+                continue
+            deleted_keys.update(result.required_deletions)
+            with result.collect_errors():
+                obstacle = self._find_name_obstacle(ordered, deleted_keys)
+                if obstacle:
+                    raise Conflict(
+                        f"the quota is full, and {obstacle}, so no certificate is deleted to make room: raise the "
+                        "team's 'max_certificates' until the new certificate is issued"
+                    )
+                if not result.moved_from:
+                    self._check_weekly_order_limit(ordered.owner, order_counts[ordered.owner])
+            async for deleted in CooperativeIterator(filter(None, map(certificates.get, result.required_deletions))):
+                obstacle = self._find_name_obstacle(deleted, deleted_keys)
+                if obstacle:
+                    result.warnings.append(f"if this change fails, {deleted.key} can't be restored, because {obstacle}")
+
+    def _find_name_obstacle(self, certificate: Certificate, deleted_keys: set[str]) -> str:
+        """Return why the owner can't get a certificate's names after these deletions; empty if the owner can."""
+        approvals = self._certificates.authorization.approvals
+        owner = certificate.owner
+        issuer = certificate.next_issuer
+        disallowed_names = list_disallowed_names(self._get_team(owner).names, certificate.identifiers)
+        obstacles = dict.fromkeys(disallowed_names, "is not among the team's allowed names")
+        for identifier in certificate.identifiers:
+            if approvals.will_need_approval(owner, issuer, identifier.value, self._declared_teams):
+                obstacles[identifier.value] = "needs approval"
+        held = approvals.get_held_names(owner, issuer, deleted_keys) if obstacles else set()
+        return next((f"{name} {obstacle}" for name, obstacle in obstacles.items() if name not in held), "")
+
+    def _check_weekly_order_limit(self, owner: str, planned_orders: int) -> None:
+        limit = self._get_team(owner).orders_a_week
+        total = self._limits.count_orders_this_week(owner) + planned_orders
+        if limit and total > limit:
+            raise Conflict(
+                f"'{owner}' would have {total} orders with this plan, and its weekly order limit is {limit}, so no "
+                "certificate is deleted to make room: raise the team's 'max_orders_per_week', or apply the plan later"
+            )
 
     def _defer_errors_about_planned_settings(self, params: CertificateParams, result: DeclarationResult) -> None:
         """Drop the errors that a planned issuer or planned DNS credentials may resolve. The order checks them again."""

@@ -42,6 +42,7 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently,
 from acme_manager.util.paging import KeyedRow, Page, PageSelector, SortKey, sort_with_keys
 
 _MAX_CONCURRENT_READS = 4
+_MAX_RESTORABILITY_CHECKS = 100
 _LIST_TIMEOUT_SECONDS = 20.0
 _REVOKED_OBSTACLE = "The certificate was revoked."
 
@@ -125,6 +126,16 @@ class DeletedCertificateList:
             entry
             for entry in entries
             if entry and not entry.obstacle and access.covers(entry.certificate or OwnerData(entry.id.owner))
+        ]
+
+    async def list_possibly_restorable(self, owner: str) -> Sequence[str]:
+        """Return the ID digests of an owner's restorable certificates. Sources beyond a limit are included unread."""
+        sources = await self.list_sources(CertificateAccessFilter(owner), ())
+        entries = await self.read_entries(sources[:_MAX_RESTORABILITY_CHECKS])
+        restorable = [source for source, entry in entries.items() if not entry.obstacle]
+        return [
+            source.id_digest if isinstance(source, ArchiveEntry) else compute_id_digest(source)
+            async for source in CooperativeIterator([*restorable, *sources[_MAX_RESTORABILITY_CHECKS:]])
         ]
 
     async def _find_deletions(

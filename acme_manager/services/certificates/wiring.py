@@ -6,6 +6,7 @@ from functools import partial
 
 import attrs
 
+from acme_manager.domain.relations import Relation
 from acme_manager.errors import AcmeManagerError
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.wiring import AccessServices
@@ -74,6 +75,7 @@ def build_certificate_services(
     deleted = DeletedCertificateList(
         deps=deps, archiver=orders.revocations.archiver, copies=orders.revocations.unrevoked, audit=audit
     )
+    deps.references.add_storage_lookup(Relation.DELETED_CERTIFICATE_OF_TEAM, deleted.list_possibly_restorable)
     deleted_counter = DeletedCertificateCounter(deleted)
     leader_tasks.add_periodic_worker(_DELETED_COUNT_INTERVAL_SECONDS, "deleted certificates", deleted_counter.run_once)
     authorization = CertificateAuthorizer(

@@ -51,6 +51,7 @@ ENDPOINTS = Declaration[MonitoredEndpoint](
             [f"{endpoint.owner}/{endpoint.agent}"] if endpoint.agent else []
         ),
         Relation.ENDPOINT_EXPECTS_CERTIFICATE: lambda _key, endpoint: [endpoint.certificate],
+        Relation.ENDPOINT_OF_TEAM: lambda _key, endpoint: [endpoint.owner],
     },
     first_format=formats.MONITORED_ENDPOINTS,
     label=lambda _key, endpoint: endpoint.qualified_title,

@@ -63,6 +63,16 @@ ACTIONS: Mapping[ObjectKind, Sequence[ImpactAction]] = {
 }
 """The destructive actions on each kind. The effect of an update depends on its values, and is in `updates.py`."""
 
+TEAM_LEFTOVERS: Mapping[Relation, str] = {
+    Relation.CERTIFICATE_OF_TEAM: "certificates",
+    Relation.DELETED_CERTIFICATE_OF_TEAM: "deleted certificates",
+    Relation.PENDING_CSR_OF_TEAM: "pending CSRs",
+    Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM: "reserved DNS credentials",
+    Relation.TOKEN_OF_TEAM: "tokens",
+    Relation.ENDPOINT_OF_TEAM: "endpoints",
+}
+"""The nouns for the dependents that can outlive a team, and that pass to the next team with its name."""
+
 _REVOKED = Outage("It keeps the revoked certificate, which peers refuse if they check revocation.", is_immediate=True)
 _REVOKED_AT_ENDPOINT = Outage(
     "The endpoint serves the revoked certificate until a new certificate is deployed there.", is_immediate=True
@@ -140,6 +150,13 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
     ObjectKind.TEAM: {
         Relation.TOKEN_OF_TEAM: {_DELETE: Indirect("The impact includes the revocation of the token")},
         Relation.ACCOUNT_OF_TEAM: {_DELETE: Indirect("The account ends with its token")},
+        Relation.CERTIFICATE_OF_TEAM: {_DELETE: Unaffected()},
+        Relation.DELETED_CERTIFICATE_OF_TEAM: {_DELETE: Unaffected()},
+        Relation.ENDPOINT_OF_TEAM: {_DELETE: Unaffected()},
+        Relation.PENDING_CSR_OF_TEAM: {_DELETE: Unaffected()},
+        Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM: {
+            _DELETE: Notice("These DNS credentials stay reserved for the team's name:")
+        },
         Relation.APPROVAL_OF_TEAM: {_DELETE: Notice("The team's approvals and approval requests are removed:")},
         Relation.APPROVAL_DECIDED_BY_TEAM: {_DELETE: Notice("These requests no longer need the team's approval:")},
     },

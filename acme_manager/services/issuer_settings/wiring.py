@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from acme_manager.dns.credentials import is_reserved_for_owner
 from acme_manager.domain.relations import Relation
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
@@ -41,6 +42,14 @@ def build_issuer_settings_service(
     )
     deps.references.add_lookup(
         Relation.SETTING_NAMES_DNS_CREDENTIALS, lambda name: list_credentials_references(settings.config, name)
+    )
+    deps.references.add_lookup(
+        Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM,
+        lambda owner: [
+            name
+            for name, credentials in settings.config.dns_credentials.items()
+            if is_reserved_for_owner(credentials, owner)
+        ],
     )
     dns_status = DnsStatusRecords(deps.collections, deps.ring, settings, deps.clock)
     config_changed = WakeupEvent()

@@ -38,7 +38,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     `inherits` says whether the grants and the history of earlier objects with the name apply. `backend`, `is_in_file`
     and `is_absent` describe an issuer or DNS credentials as the leader last saw them. `had_other_backend` says whether
-    a predecessor had another backend. `groups` are those of the team that was deleted last.
+    a predecessor had another backend. `groups` are those of the team that was deleted last. `has_leftovers` says
+    whether a team has received a deleted team's records without a confirmation.
     """
 
     kind: ObjectKind
@@ -51,6 +52,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_absent: bool = False
     had_other_backend: bool = False
     groups: tuple[str, ...] = ()
+    has_leftovers: bool = False
 
     def accepts(self, uids: Collection[str]) -> bool:
         """Return True if a grant that has recorded these UIDs applies to this object."""
@@ -137,12 +139,19 @@ class Identities:
         )
 
     async def prepare_creation(
-        self, kind: ObjectKind, name: str, entry: IssuerConfig | DnsCredentials | None = None
+        self,
+        kind: ObjectKind,
+        name: str,
+        entry: IssuerConfig | DnsCredentials | None = None,
+        *,
+        has_leftovers: bool = False,
     ) -> None:
         """Give a new UID to an object that is about to be stored under the name of a deleted object."""
         successor = self.plan_successor(kind, name, entry)
         if successor is not None:
-            await self.collection.edit(_build_key(kind, name), lambda _: successor)
+            await self.collection.edit(
+                _build_key(kind, name), lambda _: replace(successor, has_leftovers=has_leftovers)
+            )
 
     async def prepare_team_deletion(self, owner: str, groups: tuple[str, ...]) -> None:
         """Record that a team has existed, so that the next team with the name is a successor."""
@@ -153,7 +162,7 @@ class Identities:
         """Give an object the grants and the history of all earlier objects with its name."""
         identity = self.get(kind, name)
         if not identity.inherits:
-            await self._update(identity, inherits=True, had_other_backend=False)
+            await self._update(identity, inherits=True, had_other_backend=False, has_leftovers=False)
 
     async def _update(self, identity: Identity, **changes: object) -> None:
         await self.collection.edit(

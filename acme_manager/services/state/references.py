@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, KeysView, Sequence
+from collections.abc import Awaitable, Callable, Iterable, KeysView, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, Generic, TypeVar
 
@@ -77,6 +77,7 @@ class ReferenceIndex:
     def __init__(self) -> None:
         self._indexes: dict[Relation, RelationIndex[Any]] = {}
         self._lookups: dict[Relation, Callable[[str], Sequence[str]]] = {}
+        self._storage_lookups: dict[Relation, Callable[[str], Awaitable[Sequence[str]]]] = {}
 
     def add_source(self, source: ReferenceSource[T], references: References[T]) -> None:
         """Make the references of a table's records available."""
@@ -86,6 +87,10 @@ class ReferenceIndex:
     def add_lookup(self, relation: Relation, list_dependents: Callable[[str], Sequence[str]]) -> None:
         """Answer a relation with a function of the name. This is for the configuration, which is not a table."""
         self._lookups[relation] = list_dependents
+
+    def add_storage_lookup(self, relation: Relation, read_keys: Callable[[str], Awaitable[Sequence[str]]]) -> None:
+        """Answer a relation whose records are not in memory. `find_keys` then raises the errors of storage."""
+        self._storage_lookups[relation] = read_keys
 
     def follow(self, relation: Relation) -> RelationIndex[Any]:
         """Return a relation's index for lookups that can't wait. Call this at startup, while the table is empty."""
@@ -98,6 +103,8 @@ class ReferenceIndex:
         """Return the keys of the records that have a relation to the object with this name."""
         if relation in self._lookups:
             return self._lookups[relation](name)
+        if relation in self._storage_lookups:
+            return await self._storage_lookups[relation](name)
         index = self._indexes[relation]
         if not index.is_built:
             async for _ in CooperativeIterator(index.build_stepwise()):
@@ -110,7 +117,7 @@ class ReferenceIndex:
 
     def get_label(self, relation: Relation, key: str) -> str:
         """Return the name of a dependent for people."""
-        if relation in self._lookups:
+        if relation not in self._indexes:
             return key
         source = self._indexes[relation].source
         record = source.table.get(key)
@@ -118,5 +125,5 @@ class ReferenceIndex:
 
     def list_incomplete_sources(self, relations: Iterable[Relation]) -> list[str]:
         """Return the titles of the tables that may lack records with these relations."""
-        sources = (self._indexes[relation].source for relation in relations if relation not in self._lookups)
+        sources = (self._indexes[relation].source for relation in relations if relation in self._indexes)
         return sorted({source.title for source in sources if not source.is_complete()})

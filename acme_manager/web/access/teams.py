@@ -102,7 +102,8 @@ async def show_team_form(viewer: Viewer, form: Form, error: BaseException | None
         viewer,
         owner=edited or owner,
         edited_team=edited,
-        can_inherit=current_services().access.teams.is_deleted(owner),
+        can_inherit=current_services().access.teams.is_deleted(owner)
+        or not current_services().access.identities.get(ObjectKind.TEAM, edited or owner).inherits,
         owners_without_team=sorted(
             current_services().access.owners.list_owners() - current_services().access.teams.list_teams().keys()
         ),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from acme_manager.errors import IssuanceFailed
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
 from tests.unit.admin_cli.declarative.site import open_site
@@ -30,6 +32,7 @@ async def test_team_at_its_quota_swaps_a_certificate():
         ):
             result = await site.run("apply", text, "--yes", *options)
             assert (result.exit_code, "quota is 2" in result.stderr) == (2, True), result.stderr
+            assert "would have at least 3 certificates with this plan" in result.stderr
 
         changes = await site.apply(swapped, "--prune")
         assert changes["web/new"]["note"] == "first deletes web/old, because the quota is full"
@@ -68,3 +71,31 @@ async def test_token_swaps_an_endpoint_at_the_limit(monkeypatch):
             await cli.run("apply -f - --yes --prune", SHOP, stdin=text)
             endpoints = cli.scene.services.endpoints.registry.endpoints.records()
             assert [endpoint.requested_name for endpoint in endpoints] == [address]
+
+
+@pytest.mark.parametrize("domain", ["new.example", "old.example"])
+async def test_swap_that_needs_approval_deletes_nothing(domain):
+    def format_swap(**settings):
+        teams = [
+            {"owner": "web", "max_certificates": 1, "names": [domain], **settings},
+            {"owner": "shop", "protected_names": [domain]},
+        ]
+        return json.dumps({"version": 1, "teams": teams, "certificates": [declare("new", domain=domain)]})
+
+    async with open_site() as site:
+        await site.apply(format_file(declare("old")))
+        result = await site.run("apply", format_swap(), "--yes", "--prune")
+        assert site.list_certificates() == ["web/old"]
+        assert (result.exit_code, "needs approval" in result.stderr) == (2, True), result.stderr
+
+        changes = await site.apply(format_swap(approved_names=[domain]), "--prune")
+        assert ("web/old can't be restored" in changes["web/new"]["note"]) == (domain == "new.example")
+
+
+async def test_swaps_must_fit_the_weekly_order_limit_together():
+    async with open_site() as site:
+        await site.apply(format_file(declare("a"), declare("b"), max_orders_per_week=3))
+        swapped = format_file(declare("c"), declare("d"), max_orders_per_week=3)
+        result = await site.run("apply", swapped, "--yes", "--prune")
+        assert (result.exit_code, "weekly order limit" in result.stderr) == (2, True), result.stderr
+        await site.apply(format_file(declare("c"), declare("d"), max_orders_per_week=4), "--prune")

@@ -7,8 +7,10 @@ import pytest
 
 from acme_manager.config.stored_issuer import IssuerParams, build_issuer_config
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.storage import keys
+from tests.unit.admin_cli.cli import open_cli
 from tests.unit.api.issuer_settings import CA, DNS, send
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.helpers import csr_for
@@ -133,3 +135,57 @@ async def test_silence_ends_when_its_dns_credentials_get_a_successor():
         await send(api, "DELETE /dns/credentials/zone?force=true", 204)
         await send(api, "PUT /dns/credentials/zone", 201, DNS)
         assert not await send(api, "GET /silences", 200)
+
+
+async def delete_team_of_alice(api, groups=()):
+    await send(api, "PUT /team/alice", 204, {"groups": groups})
+    await send(api, "DELETE /team/alice?revoke_tokens=true", 204)
+
+
+async def test_reserved_dns_credentials_and_pending_csrs_need_a_confirmation():
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/zone", 201, DNS | {"owners": ["alice"]})
+        await api.services.imports.csrs.get_or_create(ALICE, CsrParams(name="bought", domain="example.com"))
+        await delete_team_of_alice(api)
+        refusal = await send(api, "PUT /team/alice", 409, {"groups": ["new"]})
+        assert "pending CSRs (1), reserved DNS credentials (1)" in refusal
+
+
+@pytest.mark.parametrize(("revoke", "status"), [("true", 204), ("false", 409)])
+async def test_deleted_certificate_needs_a_confirmation_only_if_it_is_restorable(revoke, status):
+    async with open_api() as api:
+        await api.world.certificates.request(ALICE, certificate_params(name="www"))
+        await send(api, f"DELETE /certificate/www?owner=alice&revoke={revoke}", 204)
+        await delete_team_of_alice(api)
+        await send(api, "PUT /team/alice", status, {"groups": ["new"]})
+
+
+@pytest.mark.parametrize("old_groups", [[], ["old"]])
+async def test_successor_without_groups_needs_the_confirmation_for_its_first_new_group(old_groups):
+    async with open_api() as api:
+        await api.world.certificates.request(ALICE, certificate_params())
+        await delete_team_of_alice(api, old_groups)
+        for groups in ([], old_groups, []):
+            await send(api, "PUT /team/alice", 204, {"groups": groups})
+        await send(api, "PUT /team/alice", 409, {"groups": ["new"]})
+        plan = await send(api, "POST /declarations/check", 200, {"teams": [{"owner": "alice", "groups": ["new"]}]})
+        assert "needs confirmation" in plan["teams"][0]["errors"][0]["detail"]
+
+        admin = await administrator(api)
+        await admin.submit((await admin.get("team?owner=alice")).form("team"), inherit="on")
+        await send(api, "PUT /team/alice", 204, {"groups": ["new"]})
+
+
+async def test_own_certificates_of_a_successor_need_no_confirmation():
+    async with open_api() as api:
+        await delete_team_of_alice(api)
+        await send(api, "PUT /team/alice", 204, {})
+        await api.world.certificates.request(ALICE, certificate_params())
+        await send(api, "PUT /team/alice", 204, {"groups": ["new"]})
+
+
+async def test_existing_team_inherits_on_the_command_line():
+    async with open_cli() as cli:
+        for command in ("create games", "delete games --yes", "create games", "update games --inherit"):
+            await cli.run(f"team {command}")
+        assert cli.scene.services.access.identities.get(ObjectKind.TEAM, "games").inherits
