@@ -30,6 +30,7 @@ class OwnStore(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     kinds: tuple[str, ...]
     retention: str
     reason: str
+    references: str  # the relations of the records (domain/relations.py), or why no preview needs the records
 
     @property
     def record_kinds(self) -> list[keys.RecordKind]:

@@ -38,6 +38,8 @@ _FIELDS_BY_ACTION = {
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens"),
+    ImpactAction.RENAME: ("certificates",),
+    ImpactAction.TRANSFER: ("certificates",),
     ImpactAction.RETIRE: ("root",),
     ImpactAction.UPDATE: ("certificate_updates", "token_updates", "dns_credentials_updates", "issuer_updates"),
 }
@@ -66,7 +68,7 @@ class CertificateUpdateParams:
 class ImpactParams:
     """The body of POST `/api/v1/impact`.
 
-    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace`, `retire` or `update`.
+    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace`, `retire`, `rename`, `transfer` or `update`.
     - `certificates`: certificate IDs, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. `replace` replaces the key, and revokes
       the old certificate.
     - `tokens`: token IDs. `replace` gives the token a new secret.
@@ -229,7 +231,6 @@ async def _analyze_teams(owners: Sequence[str]) -> list[Impact]:
         return []
     services = current_services()
     teams = services.access.teams.list_teams()
-    return [
-        impact if impact.id in teams else build_missing_impact("team", impact.id)
-        for impact in await services.impact.analyze_team_deletions(owners)
-    ]
+    impacts = await services.impact.analyze_team_deletions([owner for owner in owners if owner in teams])
+    impact_by_owner = {impact.id: impact for impact in impacts}
+    return [impact_by_owner.get(owner) or build_missing_impact("team", owner) for owner in owners]

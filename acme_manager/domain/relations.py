@@ -39,6 +39,7 @@ class Relation(enum.Enum):
     DNS_CREDENTIALS_RESERVED_FOR_TEAM = enum.auto()
     ENDPOINT_OF_TEAM = enum.auto()
     PENDING_CSR_OF_TEAM = enum.auto()
+    INSTALL_COMMAND_OF_TEAM = enum.auto()
     TOKEN_OF_TEAM = enum.auto()
 
     ACME_CLIENT_ORDERS_FROM_ISSUER = enum.auto()

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.build import AgentPackageRepository
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import Conflict, OutcomeUnknown, Unavailable
 from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries
 from acme_manager.ports.clock import Clock
@@ -19,6 +20,7 @@ from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.wiring import AccessServices, build_access_services
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.activity.wiring import ActivityServices, make_activity_services
 from acme_manager.services.agent_streams.streams import AgentStreams
 from acme_manager.services.agent_streams.wiring import build_agent_streams
@@ -259,7 +261,12 @@ def make_services(
     )
     lifecycle = build_certificate_services(deps, issuing, limits, access, audit, reports=activity.reports)
     renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets)
+
+    async def list_other_users(certificate: Certificate, host: HostReport) -> Sequence[str]:
+        return await impact.list_other_users(certificate, host)  # `impact` needs `host_access`
+
     host_access = HostAccessInspector(
+        list_other_users=list_other_users,
         deps=deps,
         reports=activity.reports,
         enrollment=access.host_enrollment,
@@ -373,7 +380,9 @@ def make_services(
         impact=impact,
         certificate_moves=moves,
         imports=build_import_services(deps, issuing, lifecycle.actions, impact),
-        metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
+        metadata_changes=BulkMetadataChanges(
+            operations=operations, certificates=lifecycle.actions, moves=moves, impact=impact
+        ),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
         dismissed_checklist_steps=DismissedChecklistSteps(deps),
         preflight=preflight,

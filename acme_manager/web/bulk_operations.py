@@ -421,11 +421,14 @@ async def _render_bulk_edit_form(
     form: Form,
     error: BaseException | None = None,
     result: BulkChangeResult | None = None,
+    *,
+    is_transfer: bool = False,
 ) -> Response:
     """Render the form that changes labels or the owner, with the result of a submission."""
     draft = BulkOperationDraft.from_form(form)
     certificates = await current_services().operations.list_selected_certificates(draft.params)
     distinct_labels = {certificate.labels for certificate in certificates}
+    impact = await current_services().impact.analyze_transfer(certificates) if is_transfer and not result else None
     return await render_page(
         template,
         viewer,
@@ -433,10 +436,11 @@ async def _render_bulk_edit_form(
         form=form,
         total=len(certificates),
         selection=await describe_certificate_selection(draft.params, certificates),
+        impact=impact,
         titles_in_use=[
             format_certificate_title(certificate)
             async for certificate in CooperativeIterator(certificates)
-            if current_services().certificate_moves.is_used_by_client(certificate)
+            if current_services().certificate_moves.is_transfer_blocked(certificate)
         ],
         label_names=sorted({name for labels in distinct_labels for name in split_labels(labels)}),
         owners=sorted(current_services().access.owners.list_owners()),
@@ -446,7 +450,7 @@ async def _render_bulk_edit_form(
 
 
 _render_labels_form = partial(_render_bulk_edit_form, "certificates/labels.html")
-_render_transfer_form = partial(_render_bulk_edit_form, "certificates/transfer.html")
+_render_transfer_form = partial(_render_bulk_edit_form, "certificates/transfer.html", is_transfer=True)
 
 
 @form_handler(routes, "certificates-labels", any_node=True, admin=True)

@@ -201,9 +201,10 @@ def _apply_change(session: Session, route: str, question: str, options: dict[str
     body = _build_body(options)
     result = client.post(path, {**body, "preview": True})
     total = result["changed"]
+    impact_lines = describe_impact(result["impact"]) if total and result.get("impact") else []
     is_applied = total > 0 and not session.is_dry_run
     if is_applied:
-        for line in _list_certificates(result, _MAX_CERTIFICATES_IN_PROMPT):
+        for line in (*_list_certificates(result, _MAX_CERTIFICATES_IN_PROMPT), *impact_lines):
             print_note(line)
         confirm(question.format(format_count(total, "certificate")), yes=options["yes"])
         changed = 0
@@ -223,7 +224,7 @@ def _apply_change(session: Session, route: str, question: str, options: dict[str
         verb = "Would change" if session.is_dry_run else "Changed"
         print_line(f"{verb} {format_count(result['changed'], 'certificate')}.")
         if session.is_dry_run:
-            for line in _list_certificates(result, None):
+            for line in (*_list_certificates(result, None), *impact_lines):
                 print_line(line)
         for key, error in result["errors"].items():
             print_line(f"Not possible for {key}: {error}")

@@ -71,7 +71,7 @@ class LockedOutToken(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate that the lock-out of a host revokes. `shared_with` lists other hosts that use it.
+    """A certificate that the lock-out of a host revokes. `shared_with` lists other hosts and clients that use it.
 
     With the `action` `revoke`, the certificate is also deleted. With `replace`, the other hosts first get a new
     certificate with a new key. `deleted` is true for a certificate that was deleted earlier, and is still valid.

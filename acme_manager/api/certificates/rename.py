@@ -6,6 +6,7 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.audit.actions import RENAME_ACTION
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -16,6 +17,7 @@ from acme_manager.http_server.requests.auth import describe_admin_route
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.http_server.responses.json import json_response
+from acme_manager.services.impact.model import Impact, ImpactAction
 
 routes = Blueprint("certificate_rename", __name__, url_prefix="/api/v1/certificate")
 
@@ -34,11 +36,12 @@ class RenameParams:
     preview: bool = False
 
 
-class RenameResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The new ID of a certificate. `version` is the certificate's `ETag`, without quotes."""
+class RenameResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The new ID of a certificate. `version` is the certificate's `ETag`, without quotes. A preview has an `impact`."""
 
     id: str
     version: str
+    impact: Impact | None = None
 
 
 @routes.post("/rename")
@@ -63,12 +66,17 @@ async def rename_certificate() -> Response:
     moved = await services.certificate_moves.rename(
         old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, preview=params.preview
     )
-    if not params.preview:
+    impact = None
+    if params.preview:
+        current = services.certificates.actions.get_for_change(old_id, None)
+        action = ImpactAction.RENAME if moved.owner == current.owner else ImpactAction.TRANSFER
+        impact = await services.impact.analyze_certificate(current, action, CertificateAccessFilter(current.owner))
+    else:
         previous = services.certificates.actions.resolve_id(old_id)
         sender = build_audit_sender_fields(request, services.cluster)
         services.audit.record_move(RENAME_ACTION, moved, previous, status=200, **sender)
         request.audit_action = None
-    return json_response(RenameResponse(id=moved.key, version=moved.version))
+    return json_response(RenameResponse(id=moved.key, version=moved.version, impact=impact))
 
 
 def _parse_id(text: str, field: str) -> CertificateId:

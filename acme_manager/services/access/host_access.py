@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
@@ -35,7 +35,7 @@ class HostToken:
 
 @attrs.frozen(kw_only=True)
 class HostCertificate:
-    """A certificate that a host has, and the other hosts that report the same certificate.
+    """A certificate that a host has, and the other hosts and clients that use the same certificate.
 
     `is_deleted` is True if the certificate was deleted on the server without a revocation, and is still valid.
     """
@@ -76,6 +76,7 @@ class HostAccessInspector:
     revocations: RevocationService
     audit: AuditLog
     csrs: PendingCsrStore
+    list_other_users: Callable[[Certificate, HostReport], Awaitable[Sequence[str]]]
 
     def list_tokens_of_host(self, report: HostReport) -> list[Token]:
         """Return the valid tokens that a host has reported with."""
@@ -127,7 +128,7 @@ class HostAccessInspector:
         certificates = [
             HostCertificate(
                 certificate=certificate,
-                shared_with=self._list_other_hosts_with_certificate(certificate, report),
+                shared_with=await self.list_other_users(certificate, report),
                 is_deleted=self.deps.state.certificates.get(certificate.key) is None,
             )
             for certificate in found
@@ -199,10 +200,5 @@ class HostAccessInspector:
         return [
             certificate
             for certificate in found
-            if certificate is not None and not self._list_other_hosts_with_certificate(certificate, plan.report)
+            if certificate is not None and not self.reports.list_holdings(certificate)
         ]
-
-    def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
-        return sorted(
-            {host.report.host for host, _ in self.reports.list_holdings(certificate) if host.key != report.key}
-        )

@@ -98,9 +98,12 @@ class InstallCommands:
         ]
         return sorted(commands, key=attrgetter("sort_key"))
 
+    async def list_ids_of_owner(self, owner: str) -> list[str]:
+        """Return the IDs of the open commands for an owner's certificates."""
+        return [command.id for command in await self.list_open_commands() if command.certificate.owner == owner]
+
     async def cancel_commands_of_owner(self, owner: str, by: str) -> None:
         """Cancel the open commands for an owner's certificates."""
-        for command in await self.list_open_commands():
-            if command.certificate.owner == owner:
-                with suppress(NotFound, Conflict):  # the command has just expired or been used
-                    await self.invitations.cancel_invitation(command.id, by)
+        for command_id in await self.list_ids_of_owner(owner):
+            with suppress(NotFound, Conflict):  # the command has just expired or been used
+                await self.invitations.cancel_invitation(command_id, by)

@@ -18,6 +18,8 @@ from acme_manager.services.access.install_commands import InstallCommands
 from acme_manager.services.access.teams import PendingTeamDeletion, TeamStore
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.state.references import RelationIndex
+from acme_manager.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)
 
@@ -26,6 +28,8 @@ _log = structlog.get_logger(__name__)
 class TeamDeletion:
     """Removes a team with its approvals and install commands and, on request, its tokens. Certificates stay."""
 
+    state: ClusterState
+    token_ids_by_team: RelationIndex[Token]
     teams: TeamStore
     tokens: Tokens
     approvals: Approvals
@@ -34,7 +38,8 @@ class TeamDeletion:
 
     def list_team_tokens(self, owner: str) -> Sequence[Token]:
         """Return the tokens that would lose the team's limits, including those of hosts and ACME clients."""
-        return [token for token in self.tokens.list_tokens() if token.username == owner]
+        self.state.require_loaded()
+        return list(filter(None, map(self.state.tokens.get, sorted(self.token_ids_by_team.get_keys(owner)))))
 
     async def delete_team(self, owner: str, *, revoke_tokens: bool, on_revoked: Callable[[Token], None]) -> None:
         """Delete a team. Its record goes last, so its limits apply until then.

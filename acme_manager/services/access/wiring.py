@@ -100,6 +100,7 @@ def build_access_services(
     tasks.map_cleanups.append(sessions.revocations.prune_shared_map)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
+    deps.references.add_storage_lookup(Relation.INSTALL_COMMAND_OF_TEAM, install_commands.list_ids_of_owner)
     csrs = PendingCsrStore(deps)
     deps.references.add_storage_lookup(Relation.PENDING_CSR_OF_TEAM, csrs.list_certificate_keys)
     reviewer = AccessReviewer(
@@ -117,7 +118,13 @@ def build_access_services(
         identities=teams.identities,
         approvals=approvals,
         team_deletion=TeamDeletion(
-            teams=teams, tokens=tokens, approvals=approvals, install_commands=install_commands, audit=audit
+            state=state,
+            token_ids_by_team=deps.references.follow(Relation.TOKEN_OF_TEAM),
+            teams=teams,
+            tokens=tokens,
+            approvals=approvals,
+            install_commands=install_commands,
+            audit=audit,
         ),
         teams=teams,
         tokens=tokens,

@@ -27,6 +27,8 @@ from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.selection import compute_selection_digest
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.moves import CertificateMoves
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.model import Impact
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _MAX_CONCURRENT_WRITES = 8
@@ -40,6 +42,7 @@ class BulkChangeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     `left` is the number of certificates that are not processed yet. `failed` is the number of certificates that can't
     be changed. `errors` has the first error messages, by certificate. In a preview, `certificates` has the IDs of the
     certificates that would be changed. Send its `selection` with the change, to change no other certificates.
+    The preview of a transfer has an `impact`.
     """
 
     selected: int
@@ -49,6 +52,7 @@ class BulkChangeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     errors: dict[str, str]
     certificates: list[str] = []
     selection: str = ""
+    impact: Impact | None = None
 
     @property
     def error_summary(self) -> str:
@@ -101,6 +105,7 @@ class BulkMetadataChanges:
     operations: BulkOperations
     certificates: CertificateService
     moves: CertificateMoves
+    impact: ImpactAnalyzer
 
     async def change_labels(
         self, params: LabelParams, on_changed: Callable[[Certificate, str], None]
@@ -153,4 +158,9 @@ class BulkMetadataChanges:
             if not params.preview:
                 on_transferred(moved, certificate.id)
 
-        return await apply_bulk_change(check_and_transfer, to_transfer, selected=selected, is_preview=params.preview)
+        result = await apply_bulk_change(check_and_transfer, to_transfer, selected=selected, is_preview=params.preview)
+        if not params.preview:
+            return result
+        movable_keys = set(result.certificates)
+        movable = [certificate for certificate in to_transfer if certificate.key in movable_keys]
+        return replace(result, impact=await self.impact.analyze_transfer(movable))

@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier
 from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
 from acme_manager.domain.certificates.issued import detach_from_storage_path
 from acme_manager.domain.times import to_unix_milliseconds
@@ -136,17 +137,30 @@ class CertificateMoves:
 
     def _check_movable(self, current: Certificate, moved: Certificate) -> None:
         if moved.owner != current.owner:
-            self._check_no_client_uses_certificate(current, moved.owner)
+            self._check_no_client_blocks_transfer(current, moved.owner)
         self.restore_reviews.reject_held_names(None, current, current)
         if is_server_certificate(current) or is_server_certificate(moved):
             raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred or renamed")
-        if self.deps.state.is_key_disclosed(current):
+        revoked = self.issuing.open_orders.revocations.versions.revoked
+        if revoked.get_key_status(derive_key_identifier(current), current) is KeyStatus.COMPROMISED:
             raise InvalidRequest(
                 "the certificate's private key was exposed: replace the key first, then transfer or rename the "
                 "certificate"
             )
+        self._check_stays_selected(current, moved)
         self.deps.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
         self._check_stays_renewable(current, moved)
+
+    def _check_stays_selected(self, current: Certificate, moved: Certificate) -> None:
+        """Raise InvalidRequest if the certificate would escape a pending revocation or key replacement."""
+        renewal = self.deps.state.get_renewal_state(current)
+        for operation in self.deps.state.open_operations:
+            escapes = operation.is_pending_for(current, renewal) and not operation.is_pending_for(moved, renewal)
+            if escapes and (operation.revokes or operation.requires_new_keys):
+                raise InvalidRequest(
+                    f"bulk operation {operation.id} has yet to replace or revoke {current.key}: wait for the "
+                    "operation, then transfer or rename the certificate"
+                )
 
     def _check_stays_renewable(self, current: Certificate, moved: Certificate) -> None:
         """Raise InvalidRequest if the new owner would have no credentials for a TXT record that renewals write."""
@@ -161,7 +175,7 @@ class CertificateMoves:
                 "to the credentials, or choose another challenge for the certificate"
             )
 
-    def _check_no_client_uses_certificate(self, certificate: Certificate, new_owner: str) -> None:
+    def _check_no_client_blocks_transfer(self, certificate: Certificate, new_owner: str) -> None:
         """Raise InvalidRequest if an agent or ACME client would order the certificate again for the old owner."""
         if certificate.acme_account:
             raise InvalidRequest(
@@ -177,7 +191,7 @@ class CertificateMoves:
                 "(/ui/manual/reference/agent-installation.html)"
             )
 
-    def is_used_by_client(self, certificate: Certificate) -> bool:
+    def is_transfer_blocked(self, certificate: Certificate) -> bool:
         """Return True if an agent or an ACME client prevents a transfer to any other owner."""
         return bool(certificate.acme_account or self._find_online_host(certificate))
 

@@ -22,6 +22,7 @@ from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import FlawKind, Verdict
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.impact.effects import EFFECTS, Notice, get_outages
 from acme_manager.services.impact.holders import Holder, HolderFinder
 from acme_manager.services.impact.model import (
@@ -65,7 +66,7 @@ class ImpactAnalyzer:
     ) -> list[Impact]:
         """Return the impact on each certificate. Warnings name only the other certificates that `access` covers."""
         warning_lists: list[list[str]] = [[] for _ in certificates]
-        if certificates and action is not ImpactAction.DELETE:
+        if certificates and action not in {ImpactAction.DELETE, ImpactAction.RENAME, ImpactAction.TRANSFER}:
             groups = [[certificate] for certificate in certificates]
             warning_lists = await self.side_effects.describe_revocation(groups, access)
         impacts = []
@@ -79,6 +80,16 @@ class ImpactAnalyzer:
             impact = self.summarize("certificate", certificate.key, dependents, records=records)
             impacts.append(replace(impact, serial=certificate.serial, warnings=[*warnings, *impact.warnings]))
         return impacts
+
+    async def analyze_transfer(self, certificates: Sequence[Certificate]) -> Impact:
+        """Return the combined impact of transferring certificates to another owner."""
+        dependents: list[Dependent] = []
+        keys = []
+        async for certificate in CooperativeIterator(certificates):
+            dependents += await self.list_dependents(certificate, ImpactAction.TRANSFER)
+            keys.append(certificate.key)
+        records = await self.list_affected_records(ObjectKind.CERTIFICATE, keys, ImpactAction.TRANSFER)
+        return self.summarize("operation", ImpactAction.TRANSFER, dependents, records=records)
 
     async def analyze_revocation_after_deletion(self, certificate_id: CertificateId) -> Impact:
         """Return the impact of revoking a certificate that the server no longer has, but hosts may still serve."""
@@ -226,6 +237,21 @@ class ImpactAnalyzer:
             for relation in get_outages(ObjectKind.CERTIFICATE, ImpactAction.REVOKE)
             for holder in await self.holders.list_holders(certificate, relation, now)
         ]
+
+    async def list_other_users(self, certificate: Certificate, host: HostReport) -> list[str]:
+        """Return the names of the hosts and clients that share a certificate with a host.
+
+        Monitored endpoints, and downloads with the host's tokens, don't count: both may be the host itself.
+        """
+        names = set()
+        for holder in await self.list_holders(certificate):
+            if holder.kind is DependentKind.HOST:
+                is_other = holder.name != host.report.host
+            else:
+                is_other = holder.kind is not DependentKind.ENDPOINT and set(holder.token_ids).isdisjoint(host.senders)
+            if is_other:
+                names.add(holder.name)
+        return sorted(names)
 
     async def analyze_tokens(self, tokens: Sequence[Token], action: ImpactAction) -> list[Impact]:
         """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive."""

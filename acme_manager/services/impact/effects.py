@@ -50,10 +50,11 @@ _DELETE = ImpactAction.DELETE
 _REVOKE = ImpactAction.REVOKE
 _REPLACE = ImpactAction.REPLACE
 _ON_EARLIER_VERSIONS = (ImpactAction.REVOKE_EARLIER, ImpactAction.RETIRE)
+_MOVES = (ImpactAction.RENAME, ImpactAction.TRANSFER)
 
 ACTIONS: Mapping[ObjectKind, Sequence[ImpactAction]] = {
     ObjectKind.ACME_ACCOUNT: (_REVOKE,),
-    ObjectKind.CERTIFICATE: (_DELETE, _REVOKE, _REPLACE, *_ON_EARLIER_VERSIONS),
+    ObjectKind.CERTIFICATE: (_DELETE, _REVOKE, _REPLACE, *_ON_EARLIER_VERSIONS, *_MOVES),
     ObjectKind.DNS_CREDENTIALS: (_DELETE,),
     ObjectKind.HOST: (_REVOKE,),
     ObjectKind.ISSUER: (_DELETE,),
@@ -89,8 +90,12 @@ _OFFBOARDED = Indirect("The access review lists the credential, with the impact 
 BLOCKING_SETTINGS = Notice("'{name}' can't be deleted until you change", counts_as_use=True)
 
 
+def _when_id_ends(effect: Effect) -> Mapping[ImpactAction, Effect]:
+    return dict.fromkeys((_DELETE, *_MOVES), effect)
+
+
 def _when_certificate_is_gone(effect: Effect) -> Mapping[ImpactAction, Effect]:
-    return {_DELETE: effect, _REVOKE: effect, **dict.fromkeys((_REPLACE, *_ON_EARLIER_VERSIONS), Unaffected())}
+    return {**_when_id_ends(effect), _REVOKE: effect, **dict.fromkeys((_REPLACE, *_ON_EARLIER_VERSIONS), Unaffected())}
 
 
 def _when_secret_ends(effect: Effect) -> Mapping[ImpactAction, Effect]:
@@ -101,9 +106,11 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
     ObjectKind.CERTIFICATE: {
         Relation.HOST_HAS_CERTIFICATE: {
             **_LOST_VERSION,
-            _DELETE: Outage(
-                "The agent keeps the installed files, and requests no new certificate.",
-                recovery="The agent will request a new certificate while its token is valid.",
+            **_when_id_ends(
+                Outage(
+                    "The agent keeps the installed files, and requests no new certificate.",
+                    recovery="The agent will request a new certificate while its token is valid.",
+                )
             ),
             _REVOKE: attrs.evolve(
                 _REVOKED, recovery="The agent will request a new certificate, with a new key, while its token is valid."
@@ -112,16 +119,18 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
         },
         Relation.ACME_CLIENT_HAS_CERTIFICATE: {
             **_LOST_VERSION,
+            **dict.fromkeys(_MOVES, Indirect("The move is refused")),
             _DELETE: attrs.evolve(
                 _CLIENT_WITHOUT_ACCOUNT, recovery="The client orders a new certificate at its next renewal."
             ),
         },
         Relation.API_CLIENT_HAS_CERTIFICATE: {
             **_LOST_VERSION,
-            _DELETE: Outage("Downloads fail, and the downloaded certificate is not renewed."),
+            **_when_id_ends(Outage("Downloads fail, and the downloaded certificate is not renewed.")),
         },
         Relation.ENDPOINT_SERVES_CERTIFICATE: {
             **_LOST_VERSION,
+            **dict.fromkeys(_MOVES, Indirect("The host or client that deploys the certificate is listed")),
             _DELETE: Outage("The served certificate expires, unless another certificate is deployed to the endpoint."),
             _REVOKE: _REVOKED_AT_ENDPOINT,
             _REPLACE: _REVOKED_AT_ENDPOINT,
@@ -157,6 +166,7 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
         Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM: {
             _DELETE: Notice("These DNS credentials stay reserved for the team's name:")
         },
+        Relation.INSTALL_COMMAND_OF_TEAM: {_DELETE: Notice("These install commands are cancelled:")},
         Relation.APPROVAL_OF_TEAM: {_DELETE: Notice("The team's approvals and approval requests are removed:")},
         Relation.APPROVAL_DECIDED_BY_TEAM: {_DELETE: Notice("These requests no longer need the team's approval:")},
     },

@@ -23,6 +23,8 @@ class ImpactAction(enum.StrEnum):
     REVOKE_EARLIER = "revoke_earlier"
     REPLACE = "replace"
     RETIRE = "retire"
+    RENAME = "rename"
+    TRANSFER = "transfer"
     UPDATE = "update"
 
 

@@ -18,12 +18,15 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import AcmeManagerError
+from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.activity.host_report_record import HOST_REPORTS
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
-from acme_manager.services.impact.effects import ACTIONS
+from acme_manager.services.impact.effects import ACTIONS, EFFECTS, Notice, Outage
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.services.state.references import ReferenceIndex
 from tests.fakes.dns import MemoryLookup
 from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.api.issuer_settings import CA, DNS, use_memory_dns
@@ -98,6 +101,11 @@ class Installation:
         endpoint = MonitoredEndpoint(owner="alice", host=f"{name}.test", port=443, certificate=certificate.key)
         await self.world.services.endpoints.store.save("alice", [endpoint])
         self.probes[endpoint.title] = partial(self.succeeds, f"GET /certificate/{name}?owner=alice")
+
+    async def add_script_with_certificate(self):
+        await self.add_certificate("solo", "test")
+        await self.download("script-solo", "solo", (await self.create_token("script-solo"))[1])
+        await self.world.services.activity.fetches.flush()
 
     async def add_host(self, host, name, headers):
         record = await self.download(host, name, headers)
@@ -182,6 +190,20 @@ async def use_own_preview(route, body, site):
     return preview
 
 
+async def move_certificate(route, body, site):
+    await site.add_script_with_certificate()
+    return await use_own_preview(route, body, site)
+
+
+async def delete_team(site):
+    enrollment = site.world.services.access.host_enrollment
+    certificate = site.world.state.certificates.get("alice/www")
+    await enrollment.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
+    (command,) = await enrollment.commands.list_open_commands()
+    site.probes[command.id] = enrollment.commands.list_open_commands
+    return await change_object("delete", {"teams": ["alice"]}, "DELETE /team/alice?revoke_tokens=true", None, site)
+
+
 async def offboard(site):
     review = await site.send("GET /access-review?user=ann")
     await site.send("POST /users/offboard", {"user": "ann", "in_use": "end"})
@@ -189,7 +211,11 @@ async def offboard(site):
 
 
 LOCK_OUT = {"owner": "alice", "host": "host-0", "revoke_shared_tokens": True}
+RENAME = {"id": "alice/solo", "new_id": "alice/renamed"}
+TRANSFER = {"names": ["solo"], "to": "security"}
 PERFORMERS = {
+    "rename certificate": partial(move_certificate, "POST /certificate/rename", RENAME),
+    "transfer certificate": partial(move_certificate, "POST /operations/transfer", TRANSFER),
     "delete certificate": partial(change_object, "delete", WWW, "DELETE /certificate/www?owner=alice", None),
     "revoke certificate": partial(
         change_object, "revoke", WWW, "DELETE /certificate/www?owner=alice&revoke=true", None
@@ -204,9 +230,7 @@ PERFORMERS = {
     "delete token": partial(change_tokens, "delete", "DELETE /token/{}"),
     "revoke token": partial(change_tokens, "revoke", "DELETE /token/{}"),
     "replace token": partial(change_tokens, "replace", "POST /token/{}/rotate"),
-    "delete team": partial(
-        change_object, "delete", {"teams": ["alice"]}, "DELETE /team/alice?revoke_tokens=true", None
-    ),
+    "delete team": delete_team,
     "delete issuer": partial(change_object, "delete", {"issuers": ["ca"]}, "DELETE /issuers/ca?force=true", None),
     "delete dns-credentials": partial(
         change_object, "delete", {"dns_credentials": ["zone"]}, "DELETE /dns/credentials/zone?force=true", None
@@ -335,3 +359,54 @@ async def test_offboarding_hands_over_the_token_of_a_script():
     scripts = {token["id"] for token in result["review"]["tokens"] if token["label"].startswith("script")}
     assert len(scripts & set(result["handed_over"])) == len(NAMES)
     assert unused.id in result["ended"]
+
+
+@pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
+async def test_move_does_not_cancel_a_key_replacement(reason):
+    async with open_installation(0) as site:
+        await site.add_script_with_certificate()
+        await site.send("POST /certificate/replace-key", {"owner": "alice", "name": "solo", "reason": reason})
+        assert not await site.succeeds("POST /certificate/rename", RENAME)
+        result = await site.send("POST /operations/transfer", TRANSFER)
+    assert "then transfer or rename" in result["errors"]["alice/solo"]
+
+
+async def test_lock_out_replaces_the_key_of_a_certificate_that_a_script_shares():
+    async with open_installation(0) as site:
+        await site.add_script_with_certificate()
+        await site.add_host("lone", "solo", (await site.create_token())[1])
+        plan = await site.send("POST /hosts/lock-out", {"owner": "alice", "host": "lone", "preview": True})
+    (certificate,) = plan["certificates"]
+    assert certificate["action"] == "replace"
+    assert [name.split()[0] for name in certificate["shared_with"]] == ["script-solo"]
+
+
+async def test_every_declared_effect_has_a_reader(monkeypatch):
+    """Each relation gets an extra record. Its notice must reach the preview, and its outage needs a reader."""
+    async with open_installation(0) as site:
+        find_keys = ReferenceIndex.find_keys
+
+        async def find_extra_key(index, relation, name):
+            return [*await find_keys(index, relation, name), "alice/extra"]
+
+        monkeypatch.setattr(ReferenceIndex, "find_keys", find_extra_key)
+        objects = {
+            ObjectKind.CERTIFICATE: WWW,
+            ObjectKind.TOKEN: {"tokens": site.token_ids[:1]},
+            ObjectKind.TEAM: {"teams": ["alice"]},
+            ObjectKind.ISSUER: {"issuers": ["ca"]},
+            ObjectKind.DNS_CREDENTIALS: {"dns_credentials": ["zone"]},
+        }
+        for kind, actions in ACTIONS.items():
+            for action in actions:
+                preview = ""
+                if (kind, action) == (ObjectKind.HOST, "revoke"):
+                    preview = json.dumps(await site.send("POST /hosts/lock-out", {**LOCK_OUT, "preview": True}))
+                elif kind in objects and action != "retire":  # raises for an outage without a reader
+                    preview = json.dumps(await site.preview(action, objects[kind]))
+                for relation, effects in EFFECTS[kind].items():
+                    effect = effects[action]
+                    if isinstance(effect, Notice):
+                        assert effect.text.rpartition("{name}")[2] in preview, f"no preview shows {relation}"
+                    elif isinstance(effect, Outage):
+                        assert kind in {ObjectKind.CERTIFICATE, ObjectKind.TOKEN}, f"no preview reads {relation}"

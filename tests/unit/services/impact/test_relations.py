@@ -25,7 +25,12 @@ def test_every_relation_has_an_effect_for_each_action():
 
 
 def test_every_dependent_of_a_team_ends_or_is_a_leftover():
-    ending = {Relation.ACCOUNT_OF_TEAM, Relation.APPROVAL_OF_TEAM, Relation.APPROVAL_DECIDED_BY_TEAM}
+    ending = {
+        Relation.ACCOUNT_OF_TEAM,
+        Relation.APPROVAL_OF_TEAM,
+        Relation.APPROVAL_DECIDED_BY_TEAM,
+        Relation.INSTALL_COMMAND_OF_TEAM,
+    }
     assert EFFECTS[ObjectKind.TEAM].keys() - ending == TEAM_LEFTOVERS.keys()
 
 
