@@ -437,3 +437,13 @@ async def test_undoing_a_wrong_import_breaks_no_name_of_an_endpoint() -> None:
         undone = await buyer.upload(right, accept_warnings=True)
         assert not undone["lost_names"]
         assert not undone["impact"]["outage_at"]
+
+
+async def test_impact_lists_the_endpoints_of_a_renamed_certificate() -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True)
+        await monitor.run_checks()
+        await monitor.send("POST", "certificate/rename", {"id": "alice/shop", "new_id": "alice/store"})
+        preview = await monitor.send("POST", "impact", {"action": "revoke", "certificates": ["alice/store"]})
+        assert f"{SHOP}:443" in [dependent["name"] for dependent in preview["impacts"][0]["dependents"]]
