@@ -297,7 +297,9 @@ async def build_audit_export_response(
     chunks = _stream_export_chunks(audit, query, first_page, format, csv_prefix, trailing_entries)
     if is_audited:
         origin: dict[str, Any] = build_audit_origin(current_request(), current_services()).to_entry_fields()
-        chunks = _record_checksum(chunks, partial(audit.record_action, action="audit.export", status=200, **origin))
+        chunks = _record_checksum(
+            chunks, partial(audit.record_action, action="audit.export", subject=None, status=200, **origin)
+        )
     body = b"" if current_request().method == "HEAD" else chunks
     content_type = "text/csv; charset=utf-8" if format is AuditExportFormat.CSV else "application/jsonl"
     headers = {"Content-Disposition": f'attachment; filename="audit.{format}"', "Cache-Control": "no-store"}

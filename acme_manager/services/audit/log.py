@@ -194,7 +194,7 @@ class AuditLog:
         detail = TRANSFER_SOURCE_PREFIX + previous.key
         self.record_action(action=action, subject=moved, moved_from=previous.key, detail=detail, **fields)
 
-    def record_action(self, *, action: str, subject: AuditSubject | None = None, **fields: Any) -> None:
+    def record_action(self, *, action: str, subject: AuditSubject | None, **fields: Any) -> None:
         """Record an action that has just happened. `fields` are those of `build_entry`."""
         self.record_entry(self.build_entry(action=action, subject=subject, **fields))
         change = get_current_change()

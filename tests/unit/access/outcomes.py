@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from unittest.mock import patch
 from urllib.parse import urlencode
 
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.refs import ObjectKind
 from tests.unit.access.principals import KEY_READERS, OTHER_TEAM, OUTSIDERS, Principal
 from tests.unit.access.routes import NO_BODY, Route, fill_placeholders
 from tests.unit.access.scene import ACME_DOMAIN, CONFIDENTIAL, Reply, Scene
+
+_UNAUDITED_WRITES = {  # periodic reports of agents
+    "POST /api/v1/certificate/report",
+    "POST /api/v1/discovery",
+    "POST /api/v1/endpoint-checks/<id>",
+    "POST /api/v1/findings",
+}
 
 
 def is_success(route: Route, reply: Reply) -> bool:
@@ -36,12 +47,16 @@ async def violations(scene: Scene, route: Route, principal: Principal) -> list[s
 
     await scene.world.base.collections.flush()  # or the request would store the deferred changes of the set-up
     before = scene.snapshot()
-    reply = await scene.send(principal, "HEAD" if route.head else route.method, path, kind, body)
+    audit = scene.services.audit
+    with patch.object(audit, "_log_and_count_entry", wraps=audit._log_and_count_entry) as log_entry:
+        reply = await scene.send(principal, "HEAD" if route.head else route.method, path, kind, body)
     after = scene.snapshot()
     changed = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
 
     failures = [*_outcome_violations(route, principal, reply, changed)]
     failures += _disclosures(route, principal, reply, request=path + json.dumps(body))
+    if route.is_write and principal in route.allowed:
+        failures += _audit_violations(route, [call.args[0] for call in log_entry.call_args_list])
     return [f"{route.rule} as {principal.name}: {violation}" for violation in failures]
 
 
@@ -60,6 +75,20 @@ def _outcome_violations(route: Route, principal: Principal, reply: Reply, change
         yield f"a GET changed {changed}"
     elif principal in OTHER_TEAM and any("/shop/" in f"{key}/" for key in changed):
         yield f"changed records of another team: {changed}"
+
+
+def _audit_violations(route: Route, entries: list[AuditRecord]) -> Iterator[str]:
+    if not entries and route.rule not in _UNAUDITED_WRITES:
+        yield "wrote no audit entry: give the route an action"
+    # The summary of a bulk change needs no subject, because each object has its own entry.
+    with_subject = {
+        entry.action for entry in entries if entry.object and entry.object_kind != ObjectKind.REQUEST_TARGET
+    }
+    for entry in entries:
+        if entry.action not in AUDIT_ACTIONS:
+            yield f"the audit action {entry.action} has no label: add it to AUDIT_ACTIONS"
+        elif (entry.object or AUDIT_ACTIONS[entry.action].object) and entry.action not in with_subject:
+            yield f"the audit entry {entry.action} has no subject: call set_audit_subject"
 
 
 def _disclosures(route: Route, principal: Principal, reply: Reply, request: str) -> Iterator[str]:

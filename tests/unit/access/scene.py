@@ -464,7 +464,7 @@ async def given_restore(scene: Scene) -> None:
 
 async def given_node_invitation(scene: Scene) -> None:
     scene.values["invitation"] = "1" * 32
-    await scene.services.access.invitations.create_invitation(scene.values["invitation"], "sealed")
+    await scene.services.access.invitations.create_invitation(scene.values["invitation"], "sealed", node="127.0.0.3")
 
 
 async def given_discovered_certificate(scene: Scene) -> None:

@@ -327,7 +327,7 @@ async def test_search_says_what_it_found_and_what_it_could_not_search(monkeypatc
 async def test_audit_entry_is_one_line_with_details_on_request():
     async with open_cli() as cli, audited(cli.scene):
         cli.scene.world.audit.record_action(
-            action="token.create", actor="API key", purpose="ben", status=403, error="read-only key"
+            action="token.create", subject=None, actor="API key", purpose="ben", status=403, error="read-only key"
         )
         _heading, line = (await cli.run("audit list --actor ben")).stdout.splitlines()
         assert line.endswith("ben (API key)  Denied")
@@ -342,7 +342,7 @@ async def test_audit_filters_take_command_words_and_a_last_day():
             ("team.remove", "'team delete'"),
             ("acme_account.approve", "acme-client.approve"),
         ):
-            cli.scene.world.audit.record_action(action=action)
+            cli.scene.world.audit.record_action(action=action, subject=None)
             result = await cli.run(f"audit list --action {words}")
             assert action in result.stdout
             assert "unknown" not in result.stderr

@@ -100,7 +100,7 @@ async def test_key_read_is_not_recorded_again_after_a_restart(
         await api.client.get(PATH, headers=api.token(Scope.READ))
         for _ in range(later_segments):
             await trio.sleep(4)
-            api.world.audit.record_action(action="login")
+            api.world.audit.record_action(action="login", subject=None)
     async with (
         open_api(storage=api.world.storage) as restarted,
         audited(restarted),

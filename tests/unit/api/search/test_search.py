@@ -124,7 +124,7 @@ async def test_expired_versions_are_found_in_the_history(monkeypatch: pytest.Mon
 async def test_destroyed_version_is_found_in_the_audit_log_of_its_owner() -> None:
     async with open_api() as api, audited(api):
         api.world.audit.record_action(
-            action="issuer.revoke", actor="API key", owner="alice", detail="serial 4a1f3c29b7e"
+            action="issuer.revoke", subject=None, actor="API key", owner="alice", detail="serial 4a1f3c29b7e"
         )
         await api.settle()
         assert await find_kinds(api, "04:A1:F3:C2:9B:7E") == ["audit"]
@@ -141,7 +141,7 @@ async def test_revoked_certificate_is_found_in_any_part_of_the_audit_log(autojum
         await call(api, "DELETE", "certificate/web?owner=alice&revoke=true")
         assert await find_kinds(api, "leak.example") == ["revoked"]
         for _ in range(240):  # more segments than the shared map and one search of the log cover
-            api.world.audit.record_action(action="login")
+            api.world.audit.record_action(action="login", subject=None)
             await trio.sleep(4)
     async with open_api(storage=api.world.storage) as restarted, audited(restarted):
         strangers = (

@@ -63,4 +63,4 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
 async def test_a_writer_cannot_choose_the_object() -> None:
     async with open_world() as world:
         with pytest.raises(TypeError, match="takes a subject"):
-            world.audit.record_action(action="token.revoke", object="1")
+            world.audit.record_action(action="token.revoke", subject=None, object="1")

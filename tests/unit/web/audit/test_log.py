@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from typing import Any
 
-import acme_manager
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.actions import AUDIT_ACTIONS, GAP_ACTION, ISSUE_ACTION, KEY_READ_ACTION
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.text import format_audit_detail, format_audit_title
 from acme_manager.errors import StorageUnavailable
-from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
-from tests.unit.api.audit.helpers import actions, audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.audit.planting import plant_entry
 from tests.unit.web.access.helpers import configure
@@ -95,27 +91,6 @@ async def test_unreadable_entries_are_not_reported_as_missing() -> None:
         for query in ("", "?q=example"):
             shown = (await admin.get(f"audit{query}")).text
             assert ("it is sealed" in shown, "No entries" in shown, "No matching" in shown) == (True, False, False)
-
-
-async def test_every_audit_action_has_a_label() -> None:
-    sources = "".join(path.read_text() for path in Path(acme_manager.__file__).parent.rglob("*.py"))
-    own = set(re.findall(r'\brecord(?:_system_action)?\(\s*"(\w+\.\w+)"', sources))
-    commands = set(
-        re.findall(r'(?:AuditedCommand\(|_store_key_rotation,\s*config,\s*\w+,[^,]+,)[^,]+,\s*"([^"]+)"', sources)
-    )
-    own |= set(re.findall(r'record_system_change\([\w.]+, "([\w.]+)"', sources)) | {GAP_ACTION, ISSUE_ACTION}
-    assert own
-    assert commands
-    async with open_api() as api:
-        named = set(actions(api).values())
-    assert AUDIT_ACTIONS.keys() == named | own | commands | {
-        "audit.export",
-        "access.denied",
-        "login.refused",
-        "token.refused",
-        KEY_READ_ACTION,
-        WRONG_API_KEY_ACTION,
-    }
 
 
 async def test_date_quick_filters_keep_the_search() -> None:
