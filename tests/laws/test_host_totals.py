@@ -203,7 +203,7 @@ async def check_certificates(setup: CatalogueSetup) -> None:
     copy = SingleNode()
     copy.put_all(dict(setup.shared.items("")))
     fresh = make_host_registry(copy, setup.clock)
-    with fresh.subscribed():
+    with fresh.serials.subscribed(), fresh.subscribed():
         assert setup.reports.online_host_counts() == fresh.online_host_counts()
         assert {host.key for host in setup.reports.offline_hosts()} == {host.key for host in fresh.offline_hosts()}
         assert setup.reports.sender_ids == fresh.sender_ids

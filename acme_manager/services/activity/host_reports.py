@@ -88,8 +88,8 @@ class HostReportRegistry:
 
     def __init__(self, shared: SharedMap, clock: Clock, collections: CollectionRegistry, serials: SerialIndex) -> None:
         self._clock = clock
-        self._revoked = RevocationLookup(shared, clock, serials)
-        self._serials = serials
+        self._revoked = RevocationLookup(shared)
+        self.serials = serials
         self._revoking_issuers: set[str] = set()
         self._shared = shared
         self.collection = collections.open(HOST_REPORTS)
@@ -222,13 +222,13 @@ class HostReportRegistry:
             return []
         return [
             certificate
-            async for certificate in CooperativeIterator(tuple(self._serials.certificates.records_of_owner(host.owner)))
+            async for certificate in CooperativeIterator(tuple(self.serials.certificates.records_of_owner(host.owner)))
             if not version_keys.isdisjoint(list_version_keys(certificate))
         ]
 
     def _has_current_id(self, host: HostReport, installed: InstalledCertificate) -> bool:
         """Return True if the certificate with the reported ID has the version. Imports can share a serial number."""
-        named = self._serials.certificates.get(installed.build_certificate_key(host.owner))
+        named = self.serials.certificates.get(installed.build_certificate_key(host.owner))
         return named is not None and host.get_version_key(installed) in list_version_keys(named)
 
     def host_keys_with_certificate(self, certificate_key: str) -> KeysView[str]:
@@ -248,7 +248,7 @@ class HostReportRegistry:
 
         Offline hosts count, because their services keep running.
         """
-        certificate = self._serials.certificates.get(id.key)
+        certificate = self.serials.certificates.get(id.key)
         holdings = self.list_holdings(certificate) if certificate else self.hosts_with_certificate(id)
         copies = [copy for _, installed in holdings for copy in (installed, installed.served) if copy]
         return frozenset(text for copy in copies for text in (normalize_serial(copy.serial), copy.fingerprint) if text)
@@ -399,7 +399,7 @@ class HostReportRegistry:
 
     def has_revoked_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host has installed or serves a revoked earlier version of a certificate."""
-        return any(map(self.is_serial_revoked, _list_old_serials(installed, certificate)))
+        return any(self.serials.look_up(serial).is_revoked for serial in _list_old_serials(installed, certificate))
 
     def has_untrusted_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host has installed or serves an earlier version whose chain clients reject."""
@@ -413,11 +413,6 @@ class HostReportRegistry:
     def is_serial_untrusted(self, serial: str) -> bool:
         """Return whether clients reject the chain of the certificate with this serial number."""
         return self._revoked.is_untrusted(normalize_serial(serial), self._revoking_issuers)
-
-    def is_serial_revoked(self, serial: str) -> bool:
-        """Return whether any issuer has revoked a serial number. Reports don't say which CA has signed a version."""
-        # The result ignores the clock, so that cached totals stay correct until the entry changes.
-        return self._serials.look_up(normalize_serial(serial), self._revoking_issuers).revoked_until > 0
 
     def _is_host_down_since_renewal(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
@@ -458,7 +453,10 @@ class HostReportRegistry:
             return False
         serial = normalize_serial(serial)
         issuers = {certificate.actual_issuer, certificate.issuer, certificate.next_issuer}
-        return serial in find_previous_serials_in_use(certificate, at) and not self._revoked.is_revoked(serial, issuers)
+        return (
+            serial in find_previous_serials_in_use(certificate, at)
+            and not self.serials.look_up(serial, issuers).is_revoked
+        )
 
     async def detect_offline_hosts_forever(self) -> None:
         """Periodically mark hosts that have stopped reporting. Never returns."""

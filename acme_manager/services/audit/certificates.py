@@ -128,7 +128,7 @@ class CertificateAudit:
         for entry in tuple(revocations.values()):
             # An entry has no field for the issuer, but its ID is derived from the issuer and the serial number.
             issuers = [name for name in all_issuers if derive_entry_id(REVOKE_ACTION, name, entry.serial) == entry.id]
-            if self._deps.state.serials.look_up(entry.serial, issuers).revoked_until:
+            if self._deps.state.serials.look_up(entry.serial, issuers).is_revoked:
                 del revocations[entry.id]
                 self.log.adopt_entries([entry])
 

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from acme_manager.config.model import Config
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.alerts.forecast import NEVER
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.certificate_status import (
@@ -283,9 +282,7 @@ class CatalogueRowCache:
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),
             awaits_key_replacement=self.state.bulk_revocation_reason_for(certificate) is RevocationReason.keyCompromise,
-            has_revoked_serial=self._revoked.is_revoked(
-                normalize_serial(certificate.serial), [certificate.actual_issuer]
-            ),
+            has_revoked_serial=self.state.serials.look_up(certificate).is_revoked,
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,

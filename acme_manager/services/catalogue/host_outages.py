@@ -81,7 +81,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         served = installed.served
         if served is None or not self.evaluator.is_covered(self.host.owner, installed, self.access):
             return
-        is_revoked = self.evaluator.reports.is_serial_revoked(served.serial)
+        is_revoked = self.evaluator.reports.serials.look_up(normalize_serial(served.serial)).is_revoked
         will_be_requested = not is_revoked and (get_agent_request_deadline(installed) or self.now) > self.now
         if will_be_requested and not self._is_report_stale(installed):
             return

@@ -9,7 +9,6 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import with_stored_uid
 from acme_manager.domain.cluster import formats
@@ -89,14 +88,9 @@ class CertificateArchiver:
         deletions = await self.archive.find(archived.stored.certificate.id)
         return not deletions or deletions[0].deletion_id == archived.deletion_id
 
-    def is_revoked(self, certificate: Certificate) -> bool:
-        """Return True if this cluster is known to have revoked a certificate. Works on every node."""
-        serial = normalize_serial(certificate.serial)
-        return bool(certificate.revoked_at) or self.versions.revoked.is_revoked(serial, [certificate.actual_issuer])
-
     async def _save(self, archived: ArchivedCertificate) -> None:
         is_supported = self.deps.ring.get_data_format() >= formats.CERTIFICATE_ARCHIVE
-        if is_supported and not self.is_revoked(archived.stored.certificate):
+        if is_supported and not self.deps.state.serials.look_up(archived.stored.certificate).is_revoked:
             await self.archive.save(archived)
 
     async def _find_soft_deleted_version(self, id: CertificateId) -> SecretVersionInfo | None:

@@ -36,7 +36,6 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.versions.model import COMPROMISED_KEY_REASON
 from acme_manager.errors import InvalidRequest, StorageDenied
-from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.storage import SecretVersionInfo
 from acme_manager.services.certificate_store.revocation_facts import (
@@ -47,7 +46,7 @@ from acme_manager.services.certificate_store.revocation_facts import (
     REVOKED_SERIALS,
 )
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.serials import AUTHORITY_PREFIX, REVOKED_CLIENT_PREFIX, REVOKED_PREFIX, SerialIndex
+from acme_manager.services.state.serials import AUTHORITY_PREFIX, REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
 
@@ -60,17 +59,10 @@ _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offl
 
 
 class RevocationLookup:
-    """Looks up in the shared map which versions of certificates are revoked, untrusted or have a compromised key."""
+    """Looks up in the shared map which versions of certificates are untrusted or have a compromised key."""
 
-    def __init__(self, shared: SharedMap, clock: Clock, serial_index: SerialIndex) -> None:
+    def __init__(self, shared: SharedMap) -> None:
         self._shared = shared
-        self._clock = clock
-        self._serial_index = serial_index
-
-    def is_revoked(self, serial: str, issuers: Iterable[str] | None = None, authority: str | None = None) -> bool:
-        """Return whether `SerialIndex.look_up` finds the revocation of a version that has not expired."""
-        status = self._serial_index.look_up(serial, issuers, authority)
-        return status.revoked_until > to_unix_milliseconds(self._clock.now())
 
     def is_untrusted(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether clients reject the chain of a certificate, for example because its root is retired."""
@@ -109,7 +101,8 @@ class RevokedSerials(RevocationLookup):
     """
 
     def __init__(self, deps: NodeDeps) -> None:
-        super().__init__(deps.ring, deps.clock, deps.state.serials)
+        super().__init__(deps.ring)
+        self._clock = deps.clock
         self._state = deps.state
         self._serials = deps.collections.open(REVOKED_SERIALS)
         self._client_serials = deps.collections.open(REVOKED_CLIENT_SERIALS)
@@ -430,7 +423,7 @@ class CertificateVersionStore:
             info = with_certificate_details(version, stored, self.deps.clock.now())
         except ValueError as error:
             return LoadedVersion(info=replace(version, error=f"can't be read: {error}"), stored=stored)
-        is_revoked = self.revoked.is_revoked(info.serial, (info.issuer,))
+        is_revoked = self.deps.state.serials.look_up(info.serial, [info.issuer]).is_revoked
         info = replace(info, valid=info.valid and not is_revoked, revoked=is_revoked)
         return LoadedVersion(info=info, stored=stored, has_foreign_fields=has_foreign_fields)
 

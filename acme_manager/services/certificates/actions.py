@@ -450,7 +450,7 @@ class CertificateService(CertificateReader):
             )
             raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
         renewal = self._state.get_renewal_state(current)
-        if renewal.cause == REFUSED_KEY or renewal.is_revoked:
+        if renewal.cause == REFUSED_KEY or self._state.serials.look_up(current).is_revoked:
             self.reject_revoked_key(requested.csr)  # an administrator may have revoked the serial number
         self._deps.issuers.get(requested.next_issuer)
         return requested

@@ -308,7 +308,7 @@ class CleanupScanner:
     storage: Storage
     clock: Clock
     get_rules: Callable[[], CleanupRules]
-    is_revoked: Callable[[str, Sequence[str]], bool]  # RevokedSerials.has
+    is_revoked: Callable[[str, Sequence[str]], bool]  # by serial number and issuers; offline commands have no index
     get_deployed_versions: Callable[[CertificateId], AbstractSet[str]]  # Reports.in_use
     certificate_prefix: str
     token_prefix: str

@@ -272,7 +272,7 @@ class DeletedCertificateList:
         current = self.deps.state.certificates.get(certificate.key)
         if current is not None and archived.is_version_of(current):
             return None
-        revoked = self.archiver.is_revoked(certificate)
+        revoked = self.deps.state.serials.look_up(certificate).is_revoked
         expires_at = archived.expires_at
         is_valid = not revoked and expires_at is not None and expires_at > self.deps.clock.now()
         return DeletedCertificate(

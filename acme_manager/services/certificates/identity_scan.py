@@ -196,9 +196,9 @@ class IdentityScan:
         """Drop the findings whose certificates have expired or were revoked, here or directly at the CA."""
         in_crl = {name: await self._fetch_crl_serials(name) for name in {issuer for issuer, _ in progress.findings}}
         passed = self.deps.clock.certainly_passed_time()
-        revoked = self.revocations.versions.revoked
+        serials = self.deps.state.serials
         async for (issuer, serial), finding in CooperativeIterator(list(progress.findings.items())):
-            if finding.expires <= passed or serial in in_crl[issuer] or revoked.is_revoked(serial, [issuer]):
+            if finding.expires <= passed or serial in in_crl[issuer] or serials.look_up(serial, [issuer]).is_revoked:
                 del progress.findings[issuer, serial]
 
     async def _fetch_crl_serials(self, issuer: str) -> Collection[str]:

@@ -90,7 +90,7 @@ class RestorationService:
         restored = replace(original, name=new_name or original.name, uid=uid)
         is_renamed = restored.key != original.key
         check_token_may_modify(caller, original)
-        if self.archiver.is_revoked(original):
+        if self.deps.state.serials.look_up(original).is_revoked:
             raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
         self._check_version(archived.stored)
         self.restore_reviews.reject_held_names(None, original, original)

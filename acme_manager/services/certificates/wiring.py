@@ -196,7 +196,7 @@ def build_storage_cleanup(
             storage=deps.storage,
             clock=context.clock,
             get_rules=lambda: cleanup_rules_from_flags(flags, deps.issuers.names()),
-            is_revoked=revoker.revoked.is_revoked,
+            is_revoked=lambda serial, issuers: deps.state.serials.look_up(serial, issuers).is_revoked,
             get_deployed_versions=reports.identifiers_in_use,
             certificate_prefix=deps.certificate_prefix,
             token_prefix=deps.token_prefix,

@@ -28,7 +28,8 @@ class RecheckScheduler:
             status.endpoint.key
             async for status in CooperativeIterator(self._registry.iter_all_statuses())
             for served in status.state.certificates
-            if self._revoked.is_revoked(served.serial) or self._revoked.is_untrusted(served.serial, issuers)
+            if self._deps.state.serials.look_up(served.serial).is_revoked
+            or self._revoked.is_untrusted(served.serial, issuers)
         }
         async for key in CooperativeIterator(affected_keys - self._scheduled_keys):
             state = self._registry.states.get(key)

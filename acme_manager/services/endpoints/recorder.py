@@ -132,7 +132,7 @@ class EndpointCheckRecorder:
         managed = await self._find_managed_certificate(endpoint.owner, chain[0])
         issuers = {managed.issuer, managed.actual_issuer, managed.next_issuer} if managed else set()
         authority = compute_ari_certificate_id(pem).partition(".")[0]
-        is_revoked = self._revoked.is_revoked(fields["serial"], authority=authority)
+        is_revoked = self._deps.state.serials.look_up(fields["serial"], authority=authority).is_revoked
         if managed is None and (is_revoked or verdict.describe_defects({DefectKind.REVOKED})):
             managed = await self._find_replacement(endpoint, chain[0])
         served = ServedChain(

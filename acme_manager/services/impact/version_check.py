@@ -9,7 +9,6 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.keys import (
@@ -128,7 +127,7 @@ class VersionChecker:
             signers = [candidate.ca.issuer] if candidate.ca else filter(issuers.is_private_ca, issuers.names())
             with suppress(*UNREADABLE_X509, InvalidRequest):  # the check reports an unreadable chain
                 public_key = public_key or extract_leaf_public_key(candidate.chain)
-                if self.revoked.is_revoked(parse_leaf_certificate(candidate.chain).serial, signers):
+                if self.deps.state.serials.look_up(parse_leaf_certificate(candidate.chain).serial, signers).is_revoked:
                     candidate = replace(candidate, is_revoked=True)
         if not public_key:
             return candidate
@@ -145,8 +144,8 @@ class VersionChecker:
         certificate = current.certificate
         renewal = self.deps.state.get_renewal_state(certificate)
         return (
-            bool(certificate.revoked_at or renewal.is_revoked or renewal.defect)
-            or self.revoked.is_revoked(normalize_serial(certificate.serial), [certificate.actual_issuer])
+            self.deps.state.serials.look_up(certificate).is_revoked
+            or bool(renewal.defect)
             or self._has_compromised_key(current)
         )
 

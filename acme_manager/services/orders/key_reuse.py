@@ -115,7 +115,7 @@ class KeyReusePolicy:
     def find_reason_to_replace_key(self, current: Certificate) -> str:
         """Return why a key must be replaced whatever the settings say, or an empty string."""
         renewal = self._state.get_renewal_state(current)
-        if current.revoked_at or renewal.is_revoked:
+        if self._state.serials.look_up(current).is_revoked:
             return "the certificate was revoked"
         if self._state.is_key_disclosed(current):
             return "the key was exposed"

@@ -321,7 +321,7 @@ class PrivateCaService:
         serial = f"{certificate.serial_number:x}"
         issuers = self._cas_by_issuer()
         await self._take_over.wait_until_loaded()
-        async for record in self._deps.state.certificates.iter_records_cooperatively():
+        for record in await self._deps.state.serials.look_up(serial).find_records():
             if record.actual_issuer in issuers and normalize_serial(record.serial) == serial:
                 stored, _ = await self._store.read_version(record.id)
                 if stored is not None and next(iter_certificates_in_text(stored.cert), None) == certificate:

@@ -215,7 +215,7 @@ class CertificateRevalidator:
         revoked = self._crls.revoked
         issuer = certificate.actual_issuer
         for serial in self._reports.identifiers_in_use(certificate.id) - {normalize_serial(certificate.serial)}:
-            if _is_listed(published, serial) and not revoked.is_revoked(serial, [issuer]):
+            if _is_listed(published, serial) and not self._deps.state.serials.look_up(serial, [issuer]).is_revoked:
                 validity = get_validity_period(certificate)
                 if validity is not None and validity.end > self._deps.clock.now():
                     revoked.record_serial(serial, issuer, validity.end)

@@ -172,7 +172,7 @@ class CrlRevocationChecker:
             return False
         if current.fingerprint == lookup.fingerprint:
             return self.may_be_revoked(current)
-        return not self.revoked.is_revoked(f"{lookup.serial:x}", [lookup.source.issuer])
+        return not self.deps.state.serials.look_up(f"{lookup.serial:x}", [lookup.source.issuer]).is_revoked
 
     def _suspect_if_window_passed(self, key: str) -> None:
         renewal = self.deps.state.renewals.get(key)

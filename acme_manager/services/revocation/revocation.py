@@ -100,9 +100,7 @@ class Revoker:
         timeout_error = IssuerUnavailable(
             f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )
-        is_repeated = self.revoked.is_revoked(
-            normalize_serial(stored.certificate.serial), [stored.certificate.actual_issuer]
-        )
+        is_repeated = self.deps.state.serials.look_up(stored.certificate).is_revoked
         async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
             with raise_on_timeout(timeout, timeout_error) as scope:
                 was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)

@@ -81,7 +81,7 @@ class SharedKeyFinder:
             use.key_hash == own_use.key_hash
             and use.serial != own_use.serial
             and use.not_after > passed_time
-            and not self.versions.revoked.is_revoked(use.serial, [use.issuer])
+            and not self.deps.state.serials.look_up(use.serial, [use.issuer]).is_revoked
             for use in [*await self._list_uses_in_records(), *await self._list_uses_in_copies()]
         )
 

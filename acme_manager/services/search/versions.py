@@ -107,15 +107,15 @@ class VersionSearch:
         self, access: CertificateAccessFilter, serials: AbstractSet[str], coverage: SearchCoverage
     ) -> dict[tuple[str, str], VersionMatch]:
         """Return the versions that the shared map lists, by key and serial number. Also works without storage."""
-        revoked = self._revocations.versions.revoked
         matches = {}
         for serial in serials:
-            for record in filter(access.covers, await self._deps.state.serials.look_up(serial).find_records()):
+            status = self._deps.state.serials.look_up(serial)
+            for record in filter(access.covers, await status.find_records()):
                 matches[record.key, serial] = VersionMatch(
                     record=record,
                     serial=serial,
                     expires_at=parse_timestamp(get_metadata_for_serial(record, serial).expires),
-                    is_revoked=revoked.is_revoked(serial),
+                    is_revoked=status.is_revoked,
                 )
         # After a restart of all nodes, only the history shows that a listed version was revoked.
         with coverage.limit_storage_step("Revocations"):

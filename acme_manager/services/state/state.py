@@ -90,7 +90,7 @@ class ClusterState:
         )
         self.certificates = ReplicatedTable(certificate_entries)
         self.access_index = CertificateAccessIndex(self.certificates)
-        self.serials = SerialIndex(shared, self.certificates)
+        self.serials = SerialIndex(shared, self.certificates, self.get_renewal_state)
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
         self.tokens = _make_json_replicated_table(

@@ -112,7 +112,7 @@ def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
         evaluator=evaluator,
         hosts=HostCatalogue(evaluator, HostIndexes(evaluator, settings), lambda: ""),
     )
-    with state.subscribed(), reports.subscribed():
+    with state.subscribed(), reports.serials.subscribed(), reports.subscribed():
         shelf.keep(*certificates)
         state.loaded.set()
         with catalogue.watch_state():

@@ -47,7 +47,7 @@ class Shelf:
 def shelf() -> Iterator[Shelf]:
     cluster, clock = SingleNode(), MovableClock()
     reports = make_host_registry(cluster, clock)
-    with reports.subscribed():
+    with reports.serials.subscribed(), reports.subscribed():
         yield Shelf(cluster, clock, reports)
 
 

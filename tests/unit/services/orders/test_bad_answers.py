@@ -96,7 +96,6 @@ async def test_postdated_last_resort_is_protected_once_it_is_valid(autojump_cloc
 
 async def test_certificate_is_revoked_if_its_key_leaks_during_the_order(autojump_clock, monkeypatch):
     async with open_shop("") as world:
-        revoked = world.issuing.version_checker.revoked
 
         def sign_and_leak(public_key, names):
             chain = FaultyCa.sign(world.ca, public_key, names)
@@ -107,7 +106,7 @@ async def test_certificate_is_revoked_if_its_key_leaks_during_the_order(autojump
         with pytest.raises(CertificateRejected, match="compromised"):
             await world.certificates.renew_for_administrator(SHOP)
         assert [world.ca.has_revoked(chain) for chain in world.ca.chains] == [False, True]
-        assert not revoked.is_revoked(get_current(world).serial, ["test"])
+        assert not world.state.serials.look_up(get_current(world)).is_revoked
 
 
 @pytest.mark.parametrize(("hold", "fails_over"), [(Hold.WHILE_CURRENT_WORKS, True), (Hold.ALWAYS, False)])

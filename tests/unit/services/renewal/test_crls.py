@@ -196,7 +196,7 @@ async def test_past_window_leads_to_the_revocation_in_the_crl(
                     await trio.sleep(crl_lag)
                 listed.append(stored.cert)
                 await trio.sleep(crl_lag / 4 + 10)
-        assert crls.revoked.is_revoked(stored.certificate.serial, ["test"])
+        assert crls.deps.state.serials.look_up(stored.certificate.serial, ["test"]).is_revoked
         assert crls.revoked.has_leaked_key(stored)
         assert [entry["log_level"] for entry in logs if entry.get("leaked")] == ["error"]
         current = await certificates.get(stored.certificate.id)
