@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import AuditRecord
@@ -227,3 +229,14 @@ async def test_title_says_whether_a_receiver_or_team_was_created_or_edited() -> 
             "Edited a team",
         ):
             assert title in text
+
+
+async def test_entry_of_a_predecessor_does_not_link_to_its_successor() -> None:
+    async with open_api() as api, audited(api):
+        await act(api, "alice", "a.example")
+        [current] = api.world.state.certificates.records()
+        for subject in (replace(current.ref, uid="predecessor"), current.ref):
+            api.services.audit.record_action(action="certificate.update", subject=subject, actor="API key")
+        page = await (await administrator(api)).get("audit?action=certificate.update")
+        entries = page.id("entries").one("tbody").all("tr")
+        assert [current.key in [link.text for link in row.all("a")] for row in entries] == [True, False]
