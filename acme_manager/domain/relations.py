@@ -88,8 +88,10 @@ CERTIFICATE_REFERENCES: References[Certificate] = {
 }
 TOKEN_REFERENCES: References[Token] = {
     Relation.HOST_ENROLLED_WITH_TOKEN: lambda key, token: [key] if token.host else [],
-    Relation.TOKEN_BOUND_TO_CERTIFICATE: lambda _key, token: token.certificates,
-    Relation.TOKEN_LIMITED_TO_ISSUER: lambda _key, token: () if token.certificates else token.issuers,
+    Relation.TOKEN_BOUND_TO_CERTIFICATE: (  # by key and by UID
+        lambda _key, token: (name for binding in token.bindings for name in (binding.key, binding.uid))
+    ),
+    Relation.TOKEN_LIMITED_TO_ISSUER: lambda _key, token: () if token.has_copied_patterns else token.issuers,
     Relation.TOKEN_OBTAINED_BY_USER: (
         lambda _key, token: map(str.casefold, (token.creator, *token.provenance.enrolled_by))
     ),

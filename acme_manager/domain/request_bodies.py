@@ -118,6 +118,8 @@ class TokenParams:
     - `renewable_for`: the period during which the token can renew itself, each time for `duration` (POST
       `/api/v1/token/self/renew`).
     - `domains`, `issuers`: patterns. The token can only access certificates whose issuer and names all match.
+    - `installs`: certificates that the token can read, with their keys, but never change: each a name or
+      `issuer/domain`. Access follows edits and renames. Without `domains`, the token can access nothing else.
     - `rate_limit_window`, `rate_limit_max_requests`: override `common.rate_limit_*`.
     - `purpose`: a description, which the audit log shows with every action of the token.
 
@@ -138,6 +140,7 @@ class TokenParams:
         *("allowed_names", "allowed_domains", "dns_names", "domain_names", "names", "hosts", "fqdns", "san", "sans"),
     )
     issuers: tuple[str, ...] = _restriction_field((), "allowed_issuers")
+    installs: tuple[str, ...] = _restriction_field(())
     purpose: str = ""
     renewable_for: str = ""  # like `duration`; empty: only an administrator can replace the token
     keep_secret: bool = False  # PUT only

@@ -255,7 +255,7 @@ def make_services(
         limits,
         activity.progress,
         activity.attempts,
-        before_create=access.host_token_binder.bind_replacement,
+        before_create=access.host_token_binder.update_bindings,
         version_checker=version_checker,
         acme_clients=acme_clients,
     )

@@ -22,6 +22,7 @@ class TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     domains: list[str] = []
     issuers: list[str] = []
     certificates: list[str] = []
+    installs: list[str] = []
     limits_reading: bool = False
     purpose: str = ""
     token_name: str = ""
@@ -38,7 +39,8 @@ class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
 
     - `domains`, `issuers`: patterns that limit which certificates the token can change.
     - `limits_reading`: true if these patterns also limit which certificates the token can see.
-    - `certificates`: for a host's token, the only certificates that it can access.
+    - `certificates`: the current IDs of the certificates that the token is bound to.
+    - `installs`: the bound certificates that the token can only read, by the IDs under which they were granted.
     - `token_name`: the name, which is unique among the owner's tokens.
     - `renewal_period`: the `renewable_for` that the token was given.
     - `renewable_until`: until when the token can renew itself.
@@ -57,7 +59,10 @@ def token_to_api_json(token: Token) -> dict[str, Any]:
     """Return a token's record without the data from which its next secrets are derived."""
     record = token_to_json(token)
     record.pop("provenance", None)
-    record.pop("certificate_uids", None)
+    record.pop("bindings", None)
+    record.pop("has_read_only_bindings", None)
+    if token.installs:
+        record["installs"] = list(token.installs)
     if token.provenance.granted_issuers:
         record["granted_issuers"] = list(token.provenance.granted_issuers)
     if token.creator:

@@ -17,6 +17,7 @@ from acme_manager.domain.text.search import SearchTerms, matches_search_terms
 from acme_manager.errors import TokenNotFound
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.enrollment import is_report_from_host_token
+from acme_manager.services.access.token_installs import apply_installs
 from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
 from acme_manager.services.access.tokens import MAX_INLINE_PATTERNS, get_token_audit_fields
 from acme_manager.services.impact.model import Impact, build_missing_impact
@@ -26,19 +27,23 @@ from acme_manager.util.concurrency import run_in_thread_if
 
 @attrs.frozen(kw_only=True)
 class TokenUpdateParams:
-    """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything."""
+    """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything.
+
+    Without `installs`, the token keeps the certificates that it installs.
+    """
 
     id: str = ""
     scope: tuple[str, ...] = ()
     domains: tuple[str, ...] = ()
     issuers: tuple[str, ...] = ()
+    installs: tuple[str, ...] | None = None
 
 
 def token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool) -> bool:
     """Return True if a token matches all words. Its purpose, name and creator are searched only with `sees_people`."""
     people = (token.purpose, token.token_name, token.creator) if sees_people else ()
     text = normalize_for_search(
-        " ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers))
+        " ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers, *token.installs))
     )
     return matches_search_terms(words, text)
 
@@ -68,13 +73,20 @@ async def analyze_token_update(update: TokenUpdateParams) -> Impact:
             scope=update.scope,
             domains=update.domains,
             issuers=update.issuers,
+            installs=update.installs or (),
             duration="1d",  # required by the validation, but without effect on the analysis
         )
     )
     await run_in_thread_if(len(rights.domains) > MAX_INLINE_PATTERNS, check_token_params, rights)
-    return await analyze_new_rights(
-        services.impact, token, scope=list(map(Scope, rights.scope)), domains=rights.domains, issuers=rights.issuers
+    updated = attrs.evolve(
+        token,
+        scope=tuple(map(Scope, rights.scope)),
+        domains=rights.domains,
+        issuers=rights.issuers,
+        limits_reading=token.limits_reading or not token.has_restrictions,
     )
+    updated = apply_installs(services.impact.deps, updated, token, update.installs)
+    return await analyze_new_rights(services.impact, token, updated)
 
 
 def audit_token_change(token: Token, old_token: Token | None = None) -> None:

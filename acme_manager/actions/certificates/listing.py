@@ -91,11 +91,13 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
     - `others`: other versions that are still valid, as `serial:issued:expires,…` in Unix milliseconds. `:replaced` is
       appended if an ACME client has reported that it replaced the version.
     - `lookalikes`: other certificates whose names differ only in spaces, case or Unicode normalization.
+    - `granted_as`: after a rename, the ID without the owner under which the caller's token got the certificate.
     - `versions`: with `versions=true`, the latest stored versions and all valid versions, newest first.
     """
 
     renewal: RenewalPlanResponse
     key_disclosed: bool = False
+    granted_as: str = ""
     lookalikes: Sequence[str] = ()
     versions: Sequence[CertificateVersion] = ()
 
@@ -312,9 +314,18 @@ def encode_certificate_metadata(
     certificates: Iterable[Certificate], access: CertificateAccessFilter
 ) -> Iterator[JsonFragments]:
     """Yield the metadata of each certificate as encoded JSON."""
-    return current_services().renewal.plans.encode_list_entries(
-        certificates, partial(current_services().certificates.actions.get_warning_fields, access=access)
-    )
+    services = current_services()
+
+    def get_extra_fields(certificate: Certificate) -> Mapping[str, Any]:
+        fields = dict(services.certificates.actions.get_warning_fields(certificate, access=access))
+        binding = access.find_binding(certificate)
+        if binding and not certificate.uid:  # a rename stores this derived UID
+            fields["uid"] = binding.uid
+        if binding and binding.granted_id != certificate.key.partition("/")[2]:
+            fields["granted_as"] = binding.granted_id
+        return fields
+
+    return services.renewal.plans.encode_list_entries(certificates, get_extra_fields)
 
 
 def _parse_cursor(text: str, sort: str) -> PagingCursor:

@@ -132,7 +132,7 @@ async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[To
         if token.username == certificate.owner
         and token.id not in reporting_ids
         and token.host
-        and token.write_access.covers(certificate)
+        and token.granted_access.covers(certificate)
     ]
 
 

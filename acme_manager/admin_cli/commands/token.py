@@ -35,6 +35,7 @@ _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SCOPE_HELP = "Any of create, read, update, delete and report."
 _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
     "domains": {"domains": []},
+    "installs": {"installs": []},
     "issuers": {"issuers": []},
     "name": {"token_name": ""},
     "purpose": {"purpose": ""},
@@ -74,6 +75,9 @@ _setting_options = combine_options(
     click.option("--name", "token_name", metavar="NAME", help="A name that you can use instead of the ID."),
     list_option("--domain", "domains", metavar="PATTERN", help="Allow only these names, such as '*.example.com'."),
     list_option("--issuer", "issuers", metavar="ISSUER", help="Allow only these issuers. A private CA must be listed."),
+    list_option(
+        "--install", "installs", metavar="ID", help="Let the token read this certificate, but never change it."
+    ),
     click.option("--purpose", metavar="TEXT", help="A description, which the audit log shows."),
     click.option("--renewable-for", metavar="DURATION", help="Let the token renew itself for this long, such as 1y."),
     click.option("--rate-limit-window", metavar="DURATION", help="Override the window of the order rate limit."),
@@ -154,9 +158,10 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Owner", token["username"]),
             ("Purpose", token.get("purpose")),
             ("Scope", token.get("scope")),
-            ("Domains", token.get("domains", "any")),
+            ("Domains", token.get("domains", "none" if token.get("certificates") else "any")),
             ("Issuers", token.get("issuers", "any that is not restricted")),
             ("Certificates", token.get("certificates")),
+            ("Installs", token.get("installs")),
             ("Expires", format_time_with_distance(token.get("expires"))),
             ("Renewable until", format_time(token.get("renewable_until"))),
             ("Rate limit window", token.get("rate_limit_window")),
@@ -171,6 +176,7 @@ def show_token(session: Session, reference: str | None) -> None:
     examples="""
     acme-manager token create --owner shop --name shop-ci --scope create,read,update --domain '*.shop.example.com'
     acme-manager token create --owner payments --scope create,read --issuer private-client -o worker.token
+    acme-manager token create --owner shop --scope read --install wildcard
     """,
 )
 @click.option(
@@ -307,8 +313,10 @@ def update_token(
     token = find_token(client, reference)
     other_changes = omit_unset({"renewable_for": renewable_for, "limits_reading": restrict_reading or None})
     rights = {field: {**token, **changes}.get(field) or [] for field in _RIGHTS_FIELDS}
+    if "installs" in changes:
+        rights["installs"] = changes["installs"]
     impacts = []
-    if not changes.keys().isdisjoint(_RIGHTS_FIELDS):
+    if not changes.keys().isdisjoint(rights):
         impacts = request_impacts(session, client, "update", token_updates=[{"id": token["id"], **rights}])
     differences = describe_changes(token, {**changes, **other_changes})
     confirm_update(session, f"Update {_describe_token(token)}", yes=yes, objects=differences, impacts=impacts)

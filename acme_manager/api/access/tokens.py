@@ -100,6 +100,7 @@ class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_de
     limits_reading: bool = False
     purpose: str = ""
     certificates: list[str] = []
+    installs: list[str] = []
     renewable_until: str = ""
     token_name: str = ""
     unknown_issuers: list[str] = []
@@ -137,11 +138,14 @@ def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHan
 
     @functools.wraps(handler)
     async def handle_if_supported() -> Response:
-        if not current_services().access.tokens.cluster_supports_format(formats.TOKEN_NAMES):
+        if not current_services().access.tokens.cluster_supports_format(formats.TOKEN_INSTALLS):
             require_api_key()
             params = await read_json_body(TokenParams)
             await current_services().access.tokens.wait_for_field_support(
-                purpose=bool(params.purpose), renewal=bool(params.renewable_for), name=bool(params.token_name)
+                purpose=bool(params.purpose),
+                renewal=bool(params.renewable_for),
+                name=bool(params.token_name),
+                installs=bool(params.installs),
             )
         return await handler()
 
@@ -202,11 +206,9 @@ async def replace_token() -> Response:
     if params.keep_secret:
         _report_fields_that_need_new_secret(params, token)
     response = _build_token_with_secret_response(token, bearer)
-    if (token.scope, token.write_access) != (old_token.scope, old_token.write_access):
+    if (token.scope, token.granted_access) != (old_token.scope, old_token.granted_access):
         with suppress(Unavailable):  # the caller must get the new secret
-            impact = await analyze_new_rights(
-                current_services().impact, old_token, scope=token.scope, domains=token.domains, issuers=token.issuers
-            )
+            impact = await analyze_new_rights(current_services().impact, old_token, token)
             if impact.in_use:
                 response = replace(response, impact=impact)
     return _add_token_etag(json_response(response), token)

@@ -81,6 +81,6 @@ async def submit_check_result(id: str) -> Response:
 def _may_check(token: Token, endpoint: MonitoredEndpoint) -> bool:
     if not endpoint.agent:
         return False
-    if token.certificates:
+    if token.has_copied_patterns or token.only_installs:
         return remove_creator_from_purpose(token.purpose) == build_host_token_purpose(endpoint.agent)
     return token.write_access.covers(endpoint.served_name)

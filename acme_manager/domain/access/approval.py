@@ -177,6 +177,8 @@ class ApprovalParticipant:
         token = self.token
         if token is None or token.username not in {request.owner, *request.teams}:
             return False
+        if token.only_installs:
+            return False
         if token.certificates and token.username != request.owner:
             return False  # a host token reaches only its own certificates
         if token.domains and list_unmatched_names([request.name], token.domains):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 
 import attrs
 
+from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.patterns import get_pattern_literal_suffix, list_unmatched_names, matches_any_pattern
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, is_server_certificate
 from acme_manager.domain.certificates.names import is_plain_ascii_domain, parse_identifier, parse_san
@@ -68,8 +69,8 @@ class CertificateAccessFilter:
     """Selects the certificates of one owner, or of all owners if `owner` is None.
 
     With patterns, a certificate is included only if they cover all of its names. This server's own certificates are
-    included only if `own` is set. With `keys`, only certificates with these keys are included. With `uids` too, such a
-    certificate must have one of these UIDs, whatever its names are, or be a replacement that the patterns cover.
+    included only if `own` is set. With `keys`, only certificates with these keys are included. The certificates of
+    `bindings` are included whatever the keys and patterns say, and those with `excluded_keys` never are.
     """
 
     owner: str | None = None
@@ -77,7 +78,8 @@ class CertificateAccessFilter:
     issuers: tuple[str, ...] = attrs.field(default=(), converter=_drop_unrestrictive_patterns)
     own: bool = False
     keys: tuple[str, ...] = ()
-    uids: tuple[str, ...] = ()
+    bindings: tuple[CertificateBinding, ...] = ()
+    excluded_keys: tuple[str, ...] = ()
     _covers_names: Callable[[str, str], bool] = attrs.field(
         default=attrs.Factory(lambda self: _build_cached_name_matcher(self.domains), takes_self=True),
         init=False,
@@ -88,7 +90,9 @@ class CertificateAccessFilter:
     @property
     def is_restricted(self) -> bool:
         """Whether the filter may exclude some certificates of its owner."""
-        return bool(self.domains or self.issuers or self.keys) or self._excludes_server_certificates
+        return (
+            bool(self.domains or self.issuers or self.keys or self.excluded_keys) or self._excludes_server_certificates
+        )
 
     @property
     def _excludes_server_certificates(self) -> bool:
@@ -98,6 +102,18 @@ class CertificateAccessFilter:
     def domain_suffixes(self) -> Collection[str]:
         """The suffixes of which each included primary name has one. A suffix may be empty. Does not apply to `keys`."""
         return set(map(get_pattern_literal_suffix, self.domains)) or {""}
+
+    @property
+    def lookup_keys(self) -> set[str]:
+        """The keys of the certificates that may be included without one of the `domain_suffixes`."""
+        return {*self.keys, *(key for binding in self.bindings for key in binding.lookup_keys)} - {""}
+
+    def find_binding(self, certificate: Certificate) -> CertificateBinding | None:
+        """Return the binding that includes a certificate, if there is one."""
+        for binding in self.bindings:
+            if certificate.key in binding.lookup_keys and certificate.ref.uid == binding.uid:
+                return binding
+        return None
 
     def covers(self, subject: Certificate | Owner | OwnerData | ServedName) -> bool:
         """Return True if the filter includes the subject."""
@@ -110,11 +126,10 @@ class CertificateAccessFilter:
         return isinstance(subject, Owner) or not self.is_restricted
 
     def _matches_certificate(self, certificate: Certificate) -> bool:
-        if self.keys:
-            if certificate.key not in self.keys:
-                return False
-            if not self.uids or certificate.ref.uid in self.uids:
-                return True
+        if self.bindings and self.find_binding(certificate):
+            return True
+        if certificate.key in self.excluded_keys or (self.keys and certificate.key not in self.keys):
+            return False
         return (
             (not self.issuers or matches_any_pattern(certificate.issuer, self.issuers))
             and (not self.domains or self._covers_names(certificate.domain, certificate.san))

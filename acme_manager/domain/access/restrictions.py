@@ -38,6 +38,12 @@ def list_disallowed_names(patterns: tuple[str, ...], identifiers: Iterable[Ident
 
 def check_token_restrictions(token: Token, issuer: str, identifiers: Iterable[Identifier]) -> None:
     """Raise NameNotAllowed if the token's `issuers` or `domains` don't cover a certificate."""
+    if token.only_installs:
+        raise NameNotAllowed(
+            "this token only installs certificates: to request certificates too, ask an administrator to add allowed "
+            "names to the token",
+            issuer,
+        )
     if not allows_issuer(token.issuers, issuer):
         advice = format_did_you_mean(issuer, token.issuers) or _describe_restriction("issuers", token.issuers)
         raise NameNotAllowed(f"you may not use issuer '{issuer}'{advice}", issuer)
@@ -46,6 +52,17 @@ def check_token_restrictions(token: Token, issuer: str, identifiers: Iterable[Id
         suggestion = format_did_you_mean_domain(refused[:_MAX_COMPARED_NAMES], token.domains[:_MAX_COMPARED_NAMES])
         advice = suggestion or _describe_restriction("names", token.domains)
         raise NameNotAllowed(f"you may not request: {format_truncated_name_list(refused)}{advice}", refused[0])
+
+
+def reject_installed_certificate(token: Token, key: str) -> None:
+    """Raise NameNotAllowed if the token installs the certificate with this key."""
+    if key in token.installed_keys:
+        name = key.partition("/")[2]
+        raise NameNotAllowed(
+            f"this token only installs the certificate {key}, and can't change it. Use 'install: {name}' in the "
+            "agent's configuration, and change the certificate on the server",
+            name,
+        )
 
 
 def _describe_restriction(kind: str, patterns: tuple[str, ...]) -> str:

@@ -20,11 +20,12 @@ from typing import Any
 import attrs
 import msgspec
 
+from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.certificates.identity import derive_uid
-from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.refs import Ref
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.domain.times import (
@@ -110,10 +111,9 @@ class Token:
     `domains` and `issuers` are patterns; empty allows all. They limit which certificates the token can change and see.
     In the first release they did not limit reading: tokens of that release lack `limits_reading`.
 
-    `certificates` has the keys of the certificates that a host token was created for. The token can access these
-    however they are changed, and no others. Earlier releases use the names and issuers that the certificates had, and
-    drop the keys when they write the token; services/access/enrollment.py restores them. `certificate_uids` has the
-    UID for each key, and is empty if the keys imply all UIDs.
+    `certificates` has the keys of the token's `bindings`. `stored_bindings` is empty if these keys imply the bindings.
+    With `has_read_only_bindings`, the token installs these certificates, and its `domains` grant further certificates.
+    Otherwise see `has_copied_patterns`.
 
     `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
     creating the install command that a host enrolled with.
@@ -137,7 +137,8 @@ class Token:
     purpose: str = ""  # a free-text description, such as `Anna, laptop`
     renewal: TokenRenewalState | None = None
     certificates: tuple[str, ...] = ()
-    certificate_uids: tuple[str, ...] = ()
+    stored_bindings: tuple[CertificateBinding, ...] = ()
+    has_read_only_bindings: bool = False
     created_by: str = ""
     token_name: str = ""  # unique among the tokens of the owner
     stored_provenance: TokenProvenance | None = None
@@ -196,45 +197,86 @@ class Token:
         return bool(self.domains or self.issuers) or self.write_access.is_restricted
 
     @property
-    def certificate_refs(self) -> tuple[Ref, ...]:
-        """The certificates that a host token is bound to. Another certificate may have the ID of one by now."""
-        uids = self.certificate_uids or map(derive_uid, self.certificates)
-        return tuple(
-            Ref(kind=ObjectKind.CERTIFICATE, name=key, uid=uid, owner=self.username)
-            for key, uid in zip(self.certificates, uids, strict=False)
-        )
+    def has_copied_patterns(self) -> bool:
+        """Whether the patterns only repeat the names and issuers of the bound certificates, as after an enrollment.
 
-    def with_certificates(self, refs: Iterable[Ref]) -> Token:
-        """Return the token bound to exactly these certificates. Of two with the same ID, the last counts."""
-        uid_by_key = {ref.name: ref.uid for ref in refs}
-        are_implied = all(uid == derive_uid(key) for key, uid in uid_by_key.items())
-        uids = () if are_implied else tuple(uid_by_key.values())
-        return attrs.evolve(self, certificates=tuple(uid_by_key), certificate_uids=uids)
+        Earlier releases use these patterns, and drop the keys at a write; `HostTokenBinder` restores the keys.
+        """
+        return bool(self.certificates) and not self.has_read_only_bindings
+
+    @property
+    def only_installs(self) -> bool:
+        """Whether the token can neither request nor change any certificate, whatever its scopes are."""
+        return self.has_read_only_bindings and not self.domains
+
+    @property
+    def bindings(self) -> tuple[CertificateBinding, ...]:
+        """The certificates that the token is bound to. Another certificate may have the ID of one by now."""
+        return self.stored_bindings or _derive_bindings(self.certificates)
+
+    @property
+    def installs(self) -> tuple[str, ...]:
+        """The IDs, as granted and without the owner, of the bound certificates, unless the token can change these."""
+        if self.has_copied_patterns and set(self.scope) - {Scope.REPORT} != {Scope.READ}:
+            return ()
+        return tuple(binding.granted_id for binding in self.bindings)
+
+    def with_bindings(self, bindings: Iterable[CertificateBinding]) -> Token:
+        """Return the token with exactly these bindings. Without any, a key that no certificate has keeps it limited."""
+        unique = tuple({binding.uid: binding for binding in bindings}.values())
+        keys = tuple(dict.fromkeys(binding.key for binding in unique)) or (f"{self.username}/",)
+        return attrs.evolve(self, certificates=keys, stored_bindings=() if unique == _derive_bindings(keys) else unique)
+
+    def with_added_certificates(self, refs: Iterable[Ref]) -> Token:
+        """Return the token bound to further certificates, whose names and issuers its patterns repeat."""
+        added = {ref.name: CertificateBinding(key=ref.name, uid=ref.uid) for ref in refs}
+        kept = (binding for binding in self.bindings if binding.key not in added)
+        return self.with_bindings((*kept, *added.values())) if added else self
+
+    @property
+    def granted_access(self) -> CertificateAccessFilter:
+        """The certificates that the token's patterns and bindings cover."""
+        keys = self.certificates if self.has_copied_patterns else ()
+        return CertificateAccessFilter(
+            self.username,
+            self.domains,
+            self.issuers,
+            own=self.token_hash == INTERNAL_TOKEN_HASH,
+            keys=("",) if self.only_installs else keys,
+            bindings=self.bindings,
+        )
 
     @property
     def write_access(self) -> CertificateAccessFilter:
         """The certificates that the token can change, as far as its scopes allow."""
-        is_internal = self.token_hash == INTERNAL_TOKEN_HASH
-        uids = self.certificate_uids or tuple(map(derive_uid, self.certificates))
-        return CertificateAccessFilter(
-            self.username, self.domains, self.issuers, own=is_internal, keys=self.certificates, uids=uids
-        )
+        if self.has_read_only_bindings:
+            return attrs.evolve(self.granted_access, bindings=(), excluded_keys=self.installed_keys)
+        return self.granted_access
+
+    @property
+    def installed_keys(self) -> tuple[str, ...]:
+        """The keys under which the token must not create or change a certificate, because it installs one."""
+        if not self.has_read_only_bindings:
+            return ()
+        return tuple(key for binding in self.bindings for key in binding.lookup_keys)
 
     @property
     def read_access(self) -> CertificateAccessFilter:
         """The certificates that the token can see."""
         if self.is_report_only:
             return CertificateAccessFilter(self.username, keys=("",))
-        return (
-            self.write_access
-            if self.limits_reading
-            else CertificateAccessFilter(self.username, own=self.write_access.own)
-        )
+        if self.limits_reading or self.has_read_only_bindings:
+            return self.granted_access
+        return CertificateAccessFilter(self.username, own=self.token_hash == INTERNAL_TOKEN_HASH)
 
     @property
     def reads_beyond_write_access(self) -> bool:
-        """Whether the token sees certificates that it can't change."""
-        return not self.is_report_only and self.read_access != self.write_access
+        """Whether the token sees certificates that neither its patterns nor its bindings cover."""
+        return not self.is_report_only and self.read_access != self.granted_access
+
+
+def _derive_bindings(keys: Iterable[str]) -> tuple[CertificateBinding, ...]:
+    return tuple(CertificateBinding(key=key, uid=derive_uid(key)) for key in keys if not key.endswith("/"))
 
 
 def append_creator_to_purpose(purpose: str, member: str) -> str:
@@ -360,7 +402,7 @@ def count_quota_patterns(token: Token) -> int:
 
     The token of an enrolled host repeats the names of its certificates, so its first names are free.
     """
-    domains = token.domains[_FREE_NAMES_PER_HOST:] if token.certificates else token.domains
+    domains = token.domains[_FREE_NAMES_PER_HOST:] if token.has_copied_patterns else token.domains
     return sum(1 + len(pattern) // _CHARACTERS_PER_PATTERN for pattern in (*domains, *token.issuers))
 
 
@@ -406,7 +448,7 @@ def format_token_expiry(until: datetime | None) -> str:
     return NEVER_EXPIRES if until is None else format_go_time(until)
 
 
-_JSON_NAMES = {"token_hash": "tokenHash", "stored_provenance": "provenance"}
+_JSON_NAMES = {"token_hash": "tokenHash", "stored_provenance": "provenance", "stored_bindings": "bindings"}
 
 
 def token_to_json(token: Token) -> dict[str, Any]:
@@ -418,6 +460,8 @@ def token_to_json(token: Token) -> dict[str, Any]:
     }
     if token.stored_provenance is not None:
         values["provenance"] = msgspec.json.decode(msgspec.json.encode(token.stored_provenance))  # without tuples
+    if token.stored_bindings:
+        values["bindings"] = msgspec.json.decode(msgspec.json.encode(token.stored_bindings))
     if token.renewal is not None:
         values["renewal"] = {name: value for name, value in attrs.asdict(token.renewal).items() if value}
     return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if value}
@@ -451,10 +495,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
     }
     values["created_by"] = str(record.get("created_by") or "")
     values |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
-    values |= {
-        name: tuple(map(str, record.get(name) or ()))
-        for name in ("domains", "issuers", "certificates", "certificate_uids")
-    }
+    values |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
     return Token(
         id=token_id,
         token_hash=str(record["tokenHash"]),
@@ -462,6 +503,8 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
         scope=tuple(Scope(name) for name in record.get("scope") or ()),
         expires=str(record.get("expires") or NEVER_EXPIRES),
         limits_reading=record.get("limits_reading") is True,
+        stored_bindings=msgspec.convert(record.get("bindings") or (), tuple[CertificateBinding, ...]),
+        has_read_only_bindings=record.get("has_read_only_bindings") is True,
         renewal=renewal,
         stored_provenance=msgspec.convert(record.get("provenance"), TokenProvenance | None),
         **values,

@@ -89,6 +89,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 27 | the entries of `kept-entries` move into collections; older leaders would find that record empty |
 | 27 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
 | 27 | downloads have the UID of their certificate; older leaders would drop the UID |
+| 27 | tokens have `installs`; older nodes would let such a token change these certificates |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
 | 27 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
@@ -160,6 +161,7 @@ MICROSOFT_365_RECEIVERS = 27
 OBJECT_IDENTITIES = 27
 AUDIT_SUBJECTS = 27
 STORAGE_GENERATIONS = 27
+TOKEN_INSTALLS = 27
 NEWEST = 27
 
 RECORD_OWNER = ".acme-manager"

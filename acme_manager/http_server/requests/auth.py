@@ -134,7 +134,7 @@ def require_unchanged_token() -> None:
     if token is None:
         return
     current_token = current_services().access.tokens.require_same_secret(token)
-    if (current_token.scope, current_token.write_access) != (token.scope, token.write_access):
+    if (current_token.scope, current_token.granted_access) != (token.scope, token.granted_access):
         raise Conflict("the token's rights were changed while the request was being received: repeat the request")
 
 

@@ -335,10 +335,9 @@ class _CertificateSelection:
         """Include the certificates that these filters cover."""
         added = set[CertificateAccessFilter]()
         async for access in CooperativeIterator(filters):
-            if access.keys:
-                for key in access.keys:
-                    self._filters_by_key[key].append(access)
-            elif access not in added:
+            for key in access.lookup_keys:
+                self._filters_by_key[key].append(access)
+            if not access.keys and access not in added:
                 added.add(access)
                 self._filters_by_owner[access.owner or ""].add(len(self._filters), access.domains or ("*",))
                 self._filters.append(access)
@@ -357,7 +356,7 @@ class _CertificateSelection:
         """Return True if a filter covers the certificate under its current ID, or under a former ID."""
         for key in (certificate.key, *self._former_keys.get(certificate.key, ())):
             for access in self._filters_by_key.get(key, ()):
-                if key != certificate.key or not access.uids or access.covers(certificate):
+                if key != certificate.key or not access.bindings or access.covers(certificate):
                     return True
             owner = _get_owner(key)
             if owner not in self._filters_by_owner:

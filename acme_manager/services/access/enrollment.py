@@ -7,9 +7,10 @@ storage key, which is not secret: the token is created only when the code is red
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import islice, takewhile
 from operator import attrgetter
 
@@ -23,7 +24,6 @@ from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
-from acme_manager.domain.refs import Ref
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import (
@@ -38,6 +38,7 @@ from acme_manager.errors import (
 )
 from acme_manager.services.access.install_commands import InstallCommandCreator, InstallCommands, get_invitation_origin
 from acme_manager.services.access.invitations import Invitation, InvitationStore
+from acme_manager.services.access.token_installs import find_bound_certificate
 from acme_manager.services.access.tokens import Tokens, build_token_patterns
 from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -303,7 +304,7 @@ class HostTokenBinder:
                 ]
                 if refs:
                     with suppress(TokenNotFound, StaleVersion):  # the token is being changed or revoked concurrently
-                        await self._bind_token(token, refs)
+                        await self._bind_token(token, partial(Token.with_added_certificates, refs=refs))
                         _log.info(
                             "a host token from an earlier release now grants access to the listed certificates, "
                             "instead of to any certificate with the same domain name",
@@ -313,26 +314,45 @@ class HostTokenBinder:
                         bound_count += 1
         return {"tokens": bound_count}
 
-    async def bind_replacement(self, new_certificate: Certificate) -> None:
-        """Bind the hosts of a deleted certificate to its replacement, so that the hosts follow later edits.
+    async def update_bindings(self, certificate: Certificate) -> None:
+        """Let bindings follow a replacement or a rename, and end them at a transfer.
 
-        Call this before storing a certificate under an unused ID. Raises StorageUnavailable, StorageDenied.
+        Call this before storing a certificate under an unused ID. Raises storage errors, StaleVersion.
         """
-        bound_tokens = await self.deps.references.find_records(
-            Relation.TOKEN_BOUND_TO_CERTIFICATE, new_certificate.key, self.deps.state.tokens
-        )
-        async for token in CooperativeIterator(bound_tokens):
-            is_replacement = token.with_certificates(()).write_access.covers(new_certificate)
-            with suppress(TokenNotFound, StaleVersion):
-                if is_replacement and new_certificate.ref not in token.certificate_refs:
-                    await self._bind_token(token, [new_certificate.ref])
-                elif not is_replacement and not new_certificate.uid:  # before format 27, the ID alone grants access
-                    await self._bind_token(token, (), removed_key=new_certificate.key)
+        for name in (certificate.ref.uid, certificate.key):
+            bound_tokens = await self.deps.references.find_records(
+                Relation.TOKEN_BOUND_TO_CERTIFICATE, name, self.deps.state.tokens
+            )
+            async for token in CooperativeIterator(bound_tokens):
+                with suppress(TokenNotFound):
+                    await self._bind_token(token, partial(self._follow_certificate, certificate))
 
-    async def _bind_token(self, token: Token, added: Sequence[Ref], removed_key: str = "") -> None:
-        certificate_keys = sorted({*token.certificates, *(ref.name for ref in added)} - {removed_key})
-        with record_system_change(self.audit, "token.bind", token, " ".join(certificate_keys)):
-            await self.tokens.bind_to_certificates(token.id, added, removed_key)
+    def _follow_certificate(self, certificate: Certificate, token: Token) -> Token:
+        """Return a token with the bindings that it has once a certificate is stored under an unused ID."""
+        patterns = CertificateAccessFilter(token.username, token.domains, token.issuers)
+        is_covered = token.has_copied_patterns and patterns.covers(certificate)
+        bindings = []
+        for binding in token.bindings:
+            bound = find_bound_certificate(self.deps, binding)
+            if binding.key == certificate.key and bound is None:
+                if is_covered or binding.accepts_replacement(certificate):
+                    bindings.append(replace(binding, uid=certificate.ref.uid))
+                elif certificate.uid or token.has_read_only_bindings:  # before format 27, the ID alone grants access
+                    bindings.append(binding)
+            elif binding.uid != certificate.ref.uid:
+                bindings.append(binding)
+            elif certificate.owner == token.username:
+                former_key = bound.key if bound else binding.key
+                moved = replace(binding, key=certificate.key, former_key=former_key, granted_as=binding.granted_id)
+                bindings.append(moved)
+        return token.with_bindings(bindings) if token.certificates else token
+
+    async def _bind_token(self, token: Token, change: Callable[[Token], Token]) -> None:
+        changed = change(token)
+        if changed != token:
+            detail = " ".join(sorted(binding.key for binding in changed.bindings))
+            with record_system_change(self.audit, "token.bind", token, detail):
+                await self.tokens.change_bindings(token.id, change)
 
     async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:
         """Return True if a token's access covers a certificate's current names, or those of an earlier version."""

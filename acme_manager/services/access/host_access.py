@@ -115,10 +115,10 @@ class HostAccessInspector:
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
         keys.update(certificate.key for certificate in await self.reports.find_renamed_certificates(report))
         # The bindings include certificates that a compromised host omits from its report.
-        bindings = [used.token.write_access for used in tokens if used.token.host and used.token.certificates]
+        bindings = [used.token.granted_access for used in tokens if used.token.host and used.token.certificates]
         predecessors = await self._list_held_predecessors(report, keys, bindings)
         for access in bindings:
-            for key in access.keys:
+            for key in access.lookup_keys:
                 current = self.deps.state.certificates.get(key)
                 if current is None or access.covers(current):
                     keys.add(key)
@@ -142,7 +142,7 @@ class HostAccessInspector:
         self, report: HostReport, reported_keys: set[str], bindings: Sequence[CertificateAccessFilter]
     ) -> list[HostCertificate]:
         """Return the valid deleted certificates that a host may have, and whose IDs other certificates have taken."""
-        keys = reported_keys.union(*(access.keys for access in bindings))
+        keys = reported_keys.union(*(access.lookup_keys for access in bindings))
         serials = {normalize_serial(installed.serial) for installed in report.report.certificates}
         held = []
         for current in filter(None, map(self.deps.state.certificates.get, sorted(keys))):

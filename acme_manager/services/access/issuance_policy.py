@@ -25,6 +25,7 @@ from acme_manager.domain.access.restrictions import (
     has_issuer_grant,
     list_disallowed_names,
     lists_issuer_literally,
+    reject_installed_certificate,
 )
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, Token
@@ -87,6 +88,7 @@ class CertificateAuthorizer:
 
         Return the issuer from which the certificate gets new names, or an empty string if it gets none.
         """
+        reject_installed_certificate(caller, requested.key)
         check_token_restrictions(caller, requested.issuer, requested.identifiers)
         existing = self.deps.state.certificates.get(requested.id.key)
         issuer, added = self._find_added_names(requested, existing)
@@ -107,6 +109,7 @@ class CertificateAuthorizer:
     def may_request_again(self, caller: Token, certificate: Certificate) -> bool:
         """Return True if a token could request a certificate again after its deletion. Approvals are not checked."""
         try:
+            reject_installed_certificate(caller, certificate.key)
             check_token_restrictions(caller, certificate.issuer, certificate.identifiers)
             self._check_issuer_allowed(caller, certificate.owner, certificate.issuer)
         except (NameNotAllowed, InvalidRequest):

@@ -26,12 +26,23 @@ _STORED_FIELDS = ALL_TOKEN_FIELDS & {field.name for field in attrs.fields(Token)
 
 def token_to_params(token: Token) -> TokenParams:
     """Return the request that describes a token. `renewable_for` is empty: a token stores a date instead."""
-    return TokenParams(**{name: getattr(token, name) for name in _STORED_FIELDS})
+    return TokenParams(installs=token.installs, **{name: getattr(token, name) for name in _STORED_FIELDS})
 
 
 def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token: Token) -> TokenParams:
     """Return `params` with the token's current value in every field that is not in `sent_fields`."""
     return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent_fields})
+
+
+def get_sent_installs(params: TokenParams, sent_fields: Collection[str], old: Token | None) -> tuple[str, ...] | None:
+    """Return the `installs` of a request; None if the request says nothing about them.
+
+    A complete description of a token with copied patterns needs no `installs`, because earlier releases had none.
+    """
+    is_described_by_patterns = old is not None and old.has_copied_patterns and "domains" in sent_fields
+    if "installs" not in sent_fields or (is_described_by_patterns and params.domains and not params.installs):
+        return None
+    return params.installs
 
 
 def keep_creating_member(purpose: str, token: Token) -> str:

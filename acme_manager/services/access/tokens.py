@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import uuid
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import ApiKey
+from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
 from acme_manager.domain.access.token import (
@@ -47,6 +48,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, Toke
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
+from acme_manager.services.access.token_installs import apply_installs
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
 from acme_manager.services.access.token_quota import TokenQuota
@@ -54,6 +56,7 @@ from acme_manager.services.access.token_update_fields import (
     ALL_TOKEN_FIELDS,
     derive_provenance,
     fill_omitted_fields,
+    get_sent_installs,
     keep_creating_member,
 )
 from acme_manager.services.access.token_validation import (
@@ -79,7 +82,6 @@ _FORMAT_UPGRADE_TIMEOUT_SECONDS = 5.0  # a cluster that still writes an older fo
 # These fields stay unchanged with `keep_secret`.
 _SECRET_BOUND_FIELDS = (
     "token_hash",
-    "username",
     "expires",
     "duration",
     "updated_at",
@@ -91,6 +93,7 @@ class Tokens:
     """Manages and authenticates API tokens. Implements the actions of `/api/v1/token`."""
 
     def __init__(self, deps: NodeDeps, owners: OwnerDirectory, users: OffboardedUsers) -> None:
+        self._deps = deps
         self._storage = deps.storage
         self._state = deps.state
         self._clock = deps.clock
@@ -298,22 +301,24 @@ class Tokens:
             if self.cluster_supports_format(formats.OFFBOARDED_USERS):
                 enrolled_by = _merge_unique(token.provenance.enrolled_by, (origin.creator,))
                 token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
-            token = attrs.evolve(
-                token,
-                domains=_merge_unique(token.domains, names),
-                issuers=_merge_unique(token.issuers, issuers),
-            )
-            if token.certificates:  # a token of an earlier release matches by name until `HostTokenBinder` binds it
-                token = token.with_certificates((*token.certificate_refs, certificate.ref))
+            is_requesting = not token.certificates and not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
+            if is_requesting and self.cluster_supports_format(formats.TOKEN_INSTALLS):
+                token = attrs.evolve(token, has_read_only_bindings=True, domains=token.domains or ("*",))
+            if token.has_read_only_bindings:
+                token = token.with_bindings((*token.bindings, CertificateBinding.for_certificate(certificate)))
+            else:
+                domains = _merge_unique(token.domains, names)
+                token = attrs.evolve(token, domains=domains, issuers=_merge_unique(token.issuers, issuers))
+            if token.has_copied_patterns:  # a token of an earlier release matches by name until it is bound
+                token = token.with_added_certificates([certificate.ref])
             await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def bind_to_certificates(self, token_id: str, added: Collection[Ref], removed_key: str = "") -> None:
+    async def change_bindings(self, token_id: str, change: Callable[[Token], Token]) -> None:
         """Change the certificates that a token is limited to. Raises the errors of `grant_certificate`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            kept = [ref for ref in token.certificate_refs if ref.name != removed_key]
-            await self._writer.update_keeping_secret(token.with_certificates((*kept, *added)), version)
+            await self._writer.update_keeping_secret(change(token), version)
 
     async def hand_over_keeping_secret(self, token_id: str, person: Person, successor: CredentialOrigin) -> None:
         """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificate`."""
@@ -407,9 +412,14 @@ class Tokens:
         """Return True if every node preserves the token fields of this record format (domain/cluster/formats.py)."""
         return self._cluster.get_data_format() >= format
 
-    async def wait_for_field_support(self, *, purpose: bool = False, renewal: bool = False, name: bool = False) -> None:
+    async def wait_for_field_support(
+        self, *, purpose: bool = False, renewal: bool = False, name: bool = False, installs: bool = False
+    ) -> None:
         """Wait until every node can store these fields of a token. Raises Conflict after a short timeout."""
-        if name:
+        if installs:
+            format = formats.TOKEN_INSTALLS
+            change = "given certificates to install"
+        elif name:
             format = formats.TOKEN_NAMES
             change = "given a name"
         elif renewal:
@@ -595,14 +605,12 @@ class Tokens:
     ) -> tuple[Token, str]:
         params = normalize_token_params(params)
         validity = await self.validate_params(params, old)
-        if old and (old.username, old.domains, old.issuers) == (params.username, params.domains, params.issuers):
-            certificates = old.certificate_refs
         now = self._clock.now()
         secret = generate_token_secret()
         token = Token(
             id=params.id,
             token_hash=hash_secret(secret),
-            username=params.username,
+            username=old.username if old and params.keep_secret else params.username,
             scope=tuple(Scope(scope) for scope in dict.fromkeys(params.scope)),
             expires=format_token_expiry(None if validity.lifetime is None else now + validity.lifetime),
             duration=params.duration,
@@ -613,7 +621,10 @@ class Tokens:
             issuers=params.issuers,
             purpose=params.purpose,
             token_name=params.token_name,
-        ).with_certificates(certificates)
+        )
+        token = apply_installs(self._deps, token, old, get_sent_installs(params, sent_fields, old))
+        token = token.with_added_certificates(certificates)
+        await self.wait_for_field_support(installs=token.has_read_only_bindings)
         if token.has_restrictions:  # an old agent would take hidden certificates for deleted ones
             limits_reading = old is None or old.limits_reading or not old.has_restrictions
             token = attrs.evolve(token, limits_reading=limits_reading)
@@ -686,7 +697,7 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
         "scope": token.scope,
         "names": token.domains,
         "issuers": token.issuers,
-        "certificates": token.certificates,
+        "installs" if token.has_read_only_bindings else "certificates": token.certificates,
         "valid for": token.duration,
         "rate limit": f"{token.rate_limit_max_requests or ''} {token.rate_limit_window}".strip(),
         "renewable until": token.renewal.until if token.renewal else "",

@@ -40,6 +40,10 @@ class _Sums(msgspec.Struct, frozen=True, gc=False):
         return _Sums(-self.digest, -self.version)
 
 
+def _list_suffixes_and_keys(access: CertificateAccessFilter) -> set[str]:
+    return access.lookup_keys.union(() if access.keys else access.domain_suffixes)
+
+
 class _OwnerDigests:
     """The summed weights of an owner's certificates, for each access scope that agents have used."""
 
@@ -50,12 +54,12 @@ class _OwnerDigests:
 
     def add_access(self, access: CertificateAccessFilter, total: _Sums) -> None:
         self.totals[access] = total
-        for suffix_or_key in access.keys or access.domain_suffixes:
+        for suffix_or_key in _list_suffixes_and_keys(access):
             self._by_suffix_or_key.setdefault(suffix_or_key, set()).add(access)
 
     def remove_access(self, access: CertificateAccessFilter) -> None:
         del self.totals[access]
-        for suffix_or_key in access.keys or access.domain_suffixes:
+        for suffix_or_key in _list_suffixes_and_keys(access):
             self._by_suffix_or_key[suffix_or_key].discard(access)
             if not self._by_suffix_or_key[suffix_or_key]:
                 del self._by_suffix_or_key[suffix_or_key]

@@ -39,6 +39,8 @@ class _ReplacementCandidates:
 
     def add(self, token: Token, expires_at: datetime) -> None:
         """Add a token that may have replaced tokens that expire earlier."""
+        if token.has_read_only_bindings:  # its patterns don't describe its rights
+            return
         created_at = estimate_secret_creation_time(token, expires_at)
         times_by_scopes = self._creation_times[token.username, token.domains, token.issuers]
         scopes = frozenset(token.scope)
@@ -49,7 +51,7 @@ class _ReplacementCandidates:
 
         A token that its holder renews is never replaced: similar tokens belong to other hosts.
         """
-        if token.renewal is not None:
+        if token.renewal is not None or token.has_read_only_bindings:
             return False
         for restrictions in product([token.username], [(), token.domains], [(), token.issuers]):
             for scopes, created_at in self._creation_times.get(restrictions, {}).items():

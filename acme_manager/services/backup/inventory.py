@@ -180,7 +180,7 @@ def describe_token(token: Token) -> Inventory:
     name = token.token_name or token.host or token.purpose
     label = f"{token.id} ({token.username}/{name})" if name else f"{token.id} ({token.username})"
     settings = {field: value for field, value in token_to_json(token).items() if field not in _FIELDS_OF_TOKEN_SECRET}
-    settings.pop("certificate_uids", None)  # changes without a person, when a certificate is replaced
+    settings.pop("bindings", None)  # changes without a person, when a certificate is replaced
     renewable_until = token.renewal.until if token.renewal else ""
     return {
         parent: InventoryEntry(label, _compute_digest([settings, renewable_until, token.provenance.granted_issuers])),

@@ -100,8 +100,8 @@ class TokenUserFinder:
         """Return the host for which a token was created, unless a report says more."""
         if self._has_reporting_host(token):
             return []
-        bound = self.deps.state.access_index.find_accessible(token.write_access) if token.certificates else []
-        certificates = filter(token.write_access.covers, bound)
+        bound = self.deps.state.access_index.find_accessible(token.granted_access) if token.certificates else []
+        certificates = filter(token.granted_access.covers, bound)
         expiries = [validity.end for validity in map(get_validity_period, certificates) if validity]
         dependent = Dependent(
             kind=DependentKind.HOST,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
@@ -118,11 +117,8 @@ async def report_dropped_names(
     return await analyzer.analyze_verdict(previous, verdict)
 
 
-async def analyze_new_rights(
-    analyzer: ImpactAnalyzer, token: Token, *, scope: Sequence[Scope], domains: Sequence[str], issuers: Sequence[str]
-) -> Impact:
-    """Return the impact of giving a token these rights, on the holders that get certificates with that token."""
-    narrowed = _apply_rights(token, scope, domains, issuers)
+async def analyze_new_rights(analyzer: ImpactAnalyzer, token: Token, narrowed: Token) -> Impact:
+    """Return the impact of giving a token other rights, on the holders that get certificates with that token."""
     now = analyzer.deps.clock.now()
     dependents = [
         holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now))
@@ -130,20 +126,6 @@ async def analyze_new_rights(
         if _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed)
     ]
     return analyzer.summarize("token", token.id, dependents)
-
-
-def _apply_rights(token: Token, scope: Sequence[Scope], domains: Sequence[str], issuers: Sequence[str]) -> Token:
-    """Return a token with other rights. New patterns replace a host's list of certificates, and limit reading."""
-    has_same_patterns = (token.domains, token.issuers) == (tuple(domains), tuple(issuers))
-    return attrs.evolve(
-        token,
-        scope=tuple(scope),
-        domains=tuple(domains),
-        issuers=tuple(issuers),
-        certificates=token.certificates if has_same_patterns else (),
-        certificate_uids=token.certificate_uids if has_same_patterns else (),
-        limits_reading=token.limits_reading or not token.has_restrictions,
-    )
 
 
 def _can_get_renewal(holder: Holder, token: Token) -> bool:

@@ -12,7 +12,7 @@ from ipaddress import IPv6Address
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access.restrictions import check_token_restrictions
+from acme_manager.domain.access.restrictions import check_token_restrictions, reject_installed_certificate
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.bulk_operations.operation import BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import (
@@ -120,6 +120,7 @@ def check_certificate_params(
     if stored is None:
         check_new_certificate_id(requested.id)
     issuers.solver_for(replace(requested, issuer=ordering_issuer))
+    reject_installed_certificate(caller, requested.key)
     check_token_restrictions(caller, params.issuer, requested.identifiers)
     return requested
 
@@ -128,6 +129,7 @@ def check_token_may_modify(caller: Token, existing: Certificate) -> None:
     """Check that a token may change an existing certificate. Raises NameNotAllowed, CertificateNotFound if hidden."""
     if not caller.read_access.covers(existing):
         raise CertificateNotFound(existing.id.key)
+    reject_installed_certificate(caller, existing.key)
     check_token_restrictions(caller, existing.issuer, existing.identifiers)
 
 

@@ -214,7 +214,7 @@ class CertificateAccessIndex:
         if not access.is_restricted:
             return self._certificates.records_of_owner(owner)
         if access.keys:
-            return list(filter(access.covers, filter(None, map(self._certificates.get, sorted(access.keys)))))
+            return list(filter(access.covers, filter(None, map(self._certificates.get, sorted(access.lookup_keys)))))
         if access in self._broad_matches:
             return self._broad_matches[access][:]
         if "" in endings:
@@ -228,7 +228,7 @@ class CertificateAccessIndex:
             }
             self._indexes_by_owner[owner] = _NameSuffixIndex(names, sorted(_make_suffix_index_entries(names)))
         keys = {key for ending in endings for key in self._indexes_by_owner[owner].keys_with_suffix(ending)}
-        candidates = map(self._certificates.get, sorted(keys))
+        candidates = map(self._certificates.get, sorted(keys | access.lookup_keys))
         return [certificate for certificate in candidates if certificate is not None and access.covers(certificate)]
 
     def _is_lookup_cheap(self, access: CertificateAccessFilter) -> bool:
@@ -260,6 +260,7 @@ class CertificateAccessIndex:
     async def _cache_broad_matches(self, access: CertificateAccessFilter) -> None:
         changed = set[str]()
         endings = tuple(access.domain_suffixes)
+        changed.update(access.lookup_keys)  # bound certificates can have any name
         candidates = CooperativeIterator(self._certificates.records_of_owner(access.owner or ""))
         with self._certificates.watch_changes(changed.add):
             matches = [

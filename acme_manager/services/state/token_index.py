@@ -96,7 +96,8 @@ class TokenIndex:
             self._indexed[token_id] = new
             if token.host:
                 self._host_token_ids.add(token_id)
-            if Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope):
+            has_scope = Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope)
+            if has_scope and not token.only_installs:
                 self._requesting_token_ids.add(token_id)
             self._update_counts(token, 1)
         if old is not None:

@@ -127,7 +127,7 @@ async def _preview_coverage(params: TokenParams, token: Token | None, chosen: Se
     except InvalidRequest:
         return None
     if token and (token.username, token.domains, token.issuers) == (owner, params.domains, params.issuers):
-        return await compute_token_coverage(token.write_access)  # the token stays bound to its certificates
+        return await compute_token_coverage(token.granted_access)  # the token stays bound to its certificates
     keys = tuple(f"{owner}/{choice}" for choice in chosen[:MAX_CHOSEN_CERTIFICATES])
     return await compute_token_coverage(CertificateAccessFilter(owner, params.domains, params.issuers, keys=keys))
 
@@ -395,7 +395,7 @@ async def _render_new_secret_page(
 ) -> Response:
     endpoint = current_server_endpoint()
     setup_guides: Sequence[SetupGuide] = ()
-    if certificate is not None and token.write_access.covers(certificate):
+    if certificate is not None and token.granted_access.covers(certificate):
         setup_guides = build_installation_guides(
             certificate, endpoint, bearer, client_only=await is_client_only_certificate(certificate)
         )
@@ -404,7 +404,7 @@ async def _render_new_secret_page(
         viewer,
         token=token,
         bearer=bearer,
-        coverage=await compute_token_coverage(token.write_access),
+        coverage=await compute_token_coverage(token.granted_access),
         certificate=certificate,
         guides=setup_guides,
         endpoint=endpoint,

@@ -189,7 +189,7 @@ class EnrolledMachine:
     def __init__(self, token: Token) -> None:
         self.token = token
         actor = f"token {token.id}"
-        self.certificates = current_services().certificates.actions.list(token.write_access) if token.host else ()
+        self.certificates = current_services().certificates.actions.list(token.granted_access) if token.host else ()
         token_fetches = [
             fetch
             for certificate in self.certificates

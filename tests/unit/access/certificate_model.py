@@ -44,11 +44,11 @@ class ModelCertificate:
 
 @attrs.define(eq=False)
 class ModelBinding:
-    """A host's token, with the ID and the names that its certificate had at the enrollment."""
+    """A host's token, with its certificate's last ID, and the names at the enrollment. A transfer ends the binding."""
 
     token_id: str
     bearer: str
-    certificate: ModelCertificate
+    certificate: ModelCertificate | None
     id: tuple[str, str]
     names: set[str]
 
@@ -86,7 +86,7 @@ class CertificateModel:
         subject = self.current.get(id, id)
         if id in self.current:
             steps = [self.delete] * 4 + [self.move] * 2 + [self.edit, self.renew, self.revoke, self.revoke_earlier]
-            steps += [self.enroll_host] * 2 * (len(self.bindings) < MAX_HOSTS)
+            steps += [self.enroll_host, self.grant_installation] * (len(self.bindings) < MAX_HOSTS)
         else:
             steps = [self.create] * 2 + [self.restore_deleted] * any(old.id[0] == id[0] for old in self.deleted)
         step = self.rng.choice(steps)
@@ -111,7 +111,11 @@ class CertificateModel:
         certificate.id = id
         self.current[id] = certificate
         for binding in self.bindings:
-            if binding.id == id and certificate.names <= binding.names:
+            if binding.certificate is certificate and id[0] != binding.id[0]:
+                binding.certificate = None
+            elif binding.certificate is certificate:
+                binding.id = id
+            elif binding.certificate and binding.id == id and certificate.names <= binding.names:
                 binding.certificate = certificate
 
     # --- steps, which return the serial numbers that they must revoke
@@ -174,6 +178,17 @@ class CertificateModel:
         token_id = api.services.access.tokens.authenticate(bearer).id
         self.bindings.append(ModelBinding(token_id, bearer, certificate, certificate.id, certificate.names))
 
+    async def grant_installation(self, certificate):
+        body = {
+            "username": certificate.id[0],
+            "scope": ["create", "read", "update", "delete"],
+            "installs": [certificate.id[1]],
+            "domains": self.rng.choice([[], ["host.example"]]),
+            "duration": "90d",
+        }
+        token = await self.site.administer("POST", "/token", body)
+        self.bindings.append(ModelBinding(token["id"], token["token"], certificate, certificate.id, certificate.names))
+
     # --- checks
 
     async def check(self):
@@ -181,10 +196,12 @@ class CertificateModel:
         for binding in self.bindings:
             headers = {"Authorization": f"Bearer {binding.bearer}"}
             for id in (id for id in IDS if id[0] == binding.id[0]):
-                certificate = self.current.get(id) if id == binding.id else None
-                is_allowed = certificate and (certificate is binding.certificate or certificate.names <= binding.names)
+                is_allowed = id in self.current and self.current[id] is binding.certificate
                 response = await self.site.api.client.get(f"/api/v1/certificate/{id[1]}", headers=headers)
                 assert response.status_code == (200 if is_allowed else 404), f"{id} for {binding}"
+                if is_allowed:
+                    response = await self.site.api.client.delete(f"/api/v1/certificate/{id[1]}", headers=headers)
+                    assert response.status_code == 403, f"the deletion of {id} by {binding}"
 
     async def check_history(self):
         for certificate in self.current.values():

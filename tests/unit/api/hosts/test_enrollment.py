@@ -284,7 +284,7 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}
         stored = (await api.world.storage.get("tokens/alice/t-1")).value
         assert stored.pop("provenance")["host"] == record["purpose"].removeprefix("host ")
-        assert len(stored.pop("certificate_uids")) == 2
+        assert len(stored.pop("bindings")) == 2
         assert stored == record | {"certificates": ["alice/test/*.example.com", "alice/test/shop.example.com"]}
         await edit(api, "*.example.com", san="more.example.com", **wildcard)
         assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}

@@ -68,7 +68,7 @@ def other_store(world: World) -> CertificateStore:
         world.state,
         "certificates",
         with_others,
-        world.services.access.host_token_binder.bind_replacement,
+        world.services.access.host_token_binder.update_bindings,
         world.removal.revocations.archiver.archive_before_reuse,
     )
 

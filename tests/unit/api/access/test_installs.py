@@ -1,0 +1,74 @@
+"""Tests tokens that install certificates, and the protection of certificates that several hosts share."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.certificates.helpers import csr_for
+
+ALL_SCOPES = ["create", "read", "update", "delete"]
+SHARED = {"name": "shared", "issuer": "test", "domain": "example.com"}
+OWN = {"name": "own", "issuer": "test", "domain": "web1.example.org"}
+
+
+async def send(api, token, method, path, body=None, status=None):
+    """Send a request with a token, or (None) as an administrator. Without `status`, the request must succeed."""
+    headers = {"Authorization": f"Bearer {token['token']}"} if token else ADMIN
+    response = await api.client.open(f"/api/v1{path}", method=method, json=body, headers=headers)
+    assert response.status_code == status if status else response.status_code < 300, await response.get_data()
+    return await response.get_json() if response.is_json else await response.get_data(as_text=True)
+
+
+async def create_token(api, **settings):
+    return await send(api, None, "POST", "/token", {"username": "alice", "scope": ALL_SCOPES, **settings})
+
+
+async def update_token(api, token, **settings):
+    return await send(api, None, "PUT", "/token", {"id": token["id"], "keep_secret": True, **settings})
+
+
+async def create_certificate(api, request):
+    return await send(api, None, "POST", "/certificate?owner=alice", request)
+
+
+async def rename(api, old_id, new_id):
+    await send(api, None, "POST", "/certificate/rename", {"id": old_id, "new_id": new_id})
+
+
+async def list_granted_ids(api, token):
+    return {entry["name"]: entry.get("granted_as") for entry in await send(api, token, "GET", "/certificate/metadata")}
+
+
+@pytest.mark.parametrize("domains", [[], ["web1.example.org"], ["*"]])
+async def test_token_follows_but_never_changes_its_certificate(domains):
+    async with open_api() as api:
+        await create_certificate(api, SHARED)
+        token = await create_token(api, installs=["alice/shared"], domains=domains)
+        await send(api, token, "PUT", "/certificate", {**SHARED, "csr": csr_for("example.com")}, 403)
+        await send(api, token, "POST", "/certificate/renew", {"name": "shared"}, 403)
+        await send(api, token, "DELETE", "/certificate/shared?revoke=true", status=403)
+        await send(api, token, "POST", "/certificate", OWN, 201 if domains else 403)
+
+        await send(api, None, "PUT", "/certificate?owner=alice", {**SHARED, "san": "more.example.net"})
+        await rename(api, "alice/shared", "alice/www")
+        assert (await update_token(api, token, installs=["shared"]))["installs"] == ["shared"]
+        assert await list_granted_ids(api, token) == {"www": "shared", **({"own": None} if domains else {})}
+        assert (await send(api, token, "GET", "/certificate/www"))["private_key"]
+
+        await send(api, None, "DELETE", "/certificate/www?owner=alice")
+        await send(api, token, "POST", "/certificate", {**SHARED, "name": "www"}, 403)
+
+
+async def test_token_that_loses_its_last_binding_can_access_nothing():
+    async with open_api() as api:
+        await create_certificate(api, SHARED)
+        await create_token(api, username="carol")
+        cleared = await create_token(api, installs=["shared"])
+        transferred = await create_token(api, installs=["shared"])
+        await update_token(api, cleared, installs=[])
+        assert await list_granted_ids(api, cleared) == {}
+        await rename(api, "alice/shared", "carol/shared")
+        await rename(api, "carol/shared", "alice/shared")
+        await update_token(api, transferred, purpose="edited")
+        assert await list_granted_ids(api, transferred) == {}
