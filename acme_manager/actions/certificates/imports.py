@@ -36,14 +36,22 @@ def _authorize(viewer: Viewer, owner: str, params: ImportedCertificateParams) ->
 
 
 async def import_certificate(
-    viewer: Viewer, owner: str, files: Sequence[UploadedFile], password: str, options: ImportOptions
+    viewer: Viewer,
+    owner: str,
+    files: Sequence[UploadedFile],
+    password: str,
+    options: ImportOptions,
+    *,
+    bundle_if_new: bool = False,
 ) -> ImportResult:
     """Import files as a certificate of the owner. Raises the errors of CertificateImporter.import_files."""
     request = current_request()
     caller = _authorize(viewer, owner, options)
     if options.preview:
         request.audit_action = None
-    result = await current_services().imports.importer.import_files(caller, files, password, options)
+    result = await current_services().imports.importer.import_files(
+        caller, files, password, options, bundle_if_new=bundle_if_new
+    )
     request.set_audit_subject(result.certificate.id)
     if result.review.warnings:
         request.audit_detail = f"accepted warnings: {'; '.join(result.review.warnings)}"

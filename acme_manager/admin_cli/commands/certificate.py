@@ -44,6 +44,7 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import (
     format_command,
+    format_count,
     format_relative_time,
     format_time,
     format_time_with_distance,
@@ -201,6 +202,13 @@ def _print_details(details: JsonObject) -> None:
     print_section("Versions", details["versions"], _VERSION_COLUMNS)
 
 
+def _describe_deployment_progress(details: JsonObject) -> str:
+    if not details.get("online_hosts"):  # older servers lack the field
+        return ""
+    hosts = format_count(details["online_hosts"], "online host")
+    return f"current version verified on {details['verified_hosts']:,} of {hosts}"
+
+
 def _print_summary(details: JsonObject) -> None:
     renewal = details["renewal"] or {}
     health = details.get("health", {})
@@ -221,6 +229,7 @@ def _print_summary(details: JsonObject) -> None:
                 for reason in other_reasons
             ),
             *(("Warning", warning) for warning in details.get("warnings", ())),
+            ("Deployment", _describe_deployment_progress(details)),
             ("Issuer", _describe_issuer(details)),
             ("Issued by", leaf.get("issuer")),
             ("Usage", leaf.get("usages")),

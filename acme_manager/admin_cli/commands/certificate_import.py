@@ -84,7 +84,11 @@ def _require_text(value: str) -> str:
     help="Start reminders this many days before expiry. The default is 45.",
 )
 @click.option("--renewal-note", metavar="TEXT", help="How to obtain the next certificate. Reminders include the note.")
-@click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install.")
+@click.option(
+    "--bundle/--no-bundle",
+    default=None,
+    help="Include the chain in the file that agents install. Default for a new certificate.",
+)
 @list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations.")
 @allow_in_use_option
 @confirmation_options
@@ -128,6 +132,7 @@ def import_certificate(
         body["password"] = read_secret("Password of the file", None, "--password-file")
         preview = _post(client, "/certificate/import", owner, {**body, "preview": True})
 
+    body = _choose_defaults(preview) | body
     action = f"Import {preview['id']}, valid until {format_time(preview['settings']['expires'])}"
     warnings = [f"Warning: {warning}" for warning in preview["warnings"]]
     impact = preview.get("impact")
@@ -263,6 +268,12 @@ def _identify(reference: CertificateRef) -> JsonObject:
 
 def _post(client: ApiClient, path: str, owner: str | None, body: JsonObject) -> Any:
     return client.request("POST", path, query={"owner": owner}, body=body, timeout_seconds=ORDER_TIMEOUT_SECONDS).json()
+
+
+def _choose_defaults(preview: JsonObject) -> JsonObject:
+    """Return `bundle` for a new certificate, unless an agent has requested the certificate with its own settings."""
+    is_new = "impact" in preview and preview["impact"] is None
+    return {"bundle": True} if is_new and not preview["settings"].get("csr") else {}
 
 
 def _is_about_password(error: ApiError) -> bool:

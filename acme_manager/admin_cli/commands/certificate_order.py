@@ -79,7 +79,11 @@ _setting_options = combine_options(
         "--renewal-days", type=convert_day_range, metavar="N|MIN-MAX", help="Renew this many days before expiry."
     ),
     click.option("--reuse-key/--no-reuse-key", default=None, help="Keep the private key at renewals."),
-    click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install."),
+    click.option(
+        "--bundle/--no-bundle",
+        default=None,
+        help="Include the chain in the file that agents install. Default for a new certificate.",
+    ),
     list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations."),
     click.option("--purpose", metavar="TEXT", help="Why you need the names, if another team must approve them."),
 )
@@ -129,7 +133,7 @@ def request_certificate(
         raise InvalidInput(
             "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
         )
-    body = {**_encode_names(domains), **_encode_settings(settings)}
+    body = {"bundle": True, **_encode_names(domains), **_encode_settings(settings)}
     if body["domain"].startswith(_SPIFFE_SCHEME) and not body.get("name"):
         body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
         print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")

@@ -158,9 +158,10 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
 @click.pass_obj
 def add_host(session: Session, /, unattended: bool, **selection: Any) -> None:
-    """Print the install command that sets up the agent and a certificate on a new host.
+    """Print the install command that adds a host to a certificate.
 
     The command contains an enrollment token, which works once. The server must have generated the certificate's key.
+    A host that already has an agent keeps its other certificates.
     """
     client = session.admin_client
     reference = find_certificate(client, **selection)

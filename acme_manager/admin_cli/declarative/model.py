@@ -212,7 +212,11 @@ CERTIFICATE = Kind(
         Field("san", ValueType.LIST, "Additional names."),
         Field("key_type", ValueType.TEXT, "ec256, ec384, rsa2048, rsa3072 or rsa4096. Empty: ec256."),
         Field("reuse_key", ValueType.BOOLEAN, "Keep the private key at renewals."),
-        Field("bundle", ValueType.BOOLEAN, "Include the chain in the certificate file."),
+        Field(
+            "bundle",
+            ValueType.BOOLEAN,
+            "Include the chain in the certificate file. Omitted: unchanged, or false if new.",
+        ),
         Field("days", ValueType.NUMBER, "The lifetime to request, if the CA offers a choice. 0: the issuer's default."),
         Field(
             "renewal_days",

@@ -47,6 +47,8 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
         request.owners, existing, {declaration.settings.get("owner", "") for declaration in declarations}
     )
     results = check_declarations(client, declarations)
+    if CERTIFICATE.section in existing:
+        results = _check_again_with_kept_chains(client, results, existing[CERTIFICATE.section])
     undeclared = list(_find_undeclared(request, existing, results.checked))
     if request.prune:
         results = _check_again_with_deletions(client, results, undeclared)
@@ -90,6 +92,23 @@ def _find_undeclared(
         for name, resource in {resource.name: resource for resource in existing[kind.section].described}.items():
             if (kind.section, name) not in claimed and request.includes_owner(resource.settings.get("owner", "")):
                 yield kind, resource
+
+
+def _check_again_with_kept_chains(
+    client: ApiClient, results: CheckResults, certificates: ExistingResources
+) -> CheckResults:
+    """Keep `bundle` where a declaration omits the key. Only the first check shows which certificate is meant."""
+    bundled_names = {resource.name for resource in certificates.described if resource.settings.get("bundle")}
+    declarations = []
+    for checked in results.checked:
+        declaration = checked.declaration
+        omits_bundle = declaration.kind is CERTIFICATE and "bundle" not in declaration.key_lines
+        if omits_bundle and (_get_pending_source(checked) or _get_name(checked)) in bundled_names:
+            declaration = declaration._replace(settings={**declaration.settings, "bundle": True})
+        declarations.append(declaration)
+    if declarations == [checked.declaration for checked in results.checked]:
+        return results
+    return check_declarations(client, declarations)
 
 
 def _check_again_with_deletions(

@@ -189,6 +189,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
 
     - `settings`: the stored record, as in `/api/v1/certificate/metadata`.
     - `deployments`: the first 1,000 hosts, the worst state first. `/api/v1/hosts?certificate=ID` lists all hosts.
+    - `verified_hosts`: how many of the `online_hosts` serve the current version with its chain.
     - `tlsa`: the result of the DANE check for each name that has TLSA records.
     - `warnings`: why clients may reject the current version, such as a missing name or an incomplete chain.
     - `storage_error`: why `chain` or `versions` is empty, if storage could not be read.
@@ -197,6 +198,8 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     settings: Certificate
     renewal: RenewalPlanResponse
     deployments: list[DeploymentResponse]
+    verified_hosts: int
+    online_hosts: int
     attempts: list[OrderAttemptResponse]
     versions: list[CertificateVersion]
     chain: list[ChainCertificate]
@@ -312,6 +315,8 @@ async def show_certificate_details() -> Response:
         deployments=[
             build_deployment_response(host.report.host, deployment) for host, deployment in deployments.deployments
         ],
+        verified_hosts=entry.deployment.verified_hosts,
+        online_hosts=entry.deployment.total_hosts,
         attempts=app_services.certificates.actions.get_visible_attempts(certificate.id, viewer.read_access),
         versions=stored.versions,
         chain=stored.chain,

@@ -24,6 +24,7 @@ from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
+from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import (
@@ -75,17 +76,8 @@ class HostEnrollment:
         self, certificate: Certificate, creator: InstallCommandCreator
     ) -> tuple[InvitationCode, datetime]:
         """Return a new enrollment code and its expiry time. Raises InvalidRequest, RateLimited and storage errors."""
-        if certificate.owner == SERVER_OWNER:
-            raise InvalidRequest(
-                f"the certificate '{certificate.key}' belongs to this server, and its private key is never sent to a "
-                "host: request a separate certificate for another owner"
-            )
-        if not _server_has_private_key(certificate):
-            raise InvalidRequest(
-                "the server does not have this certificate's private key, so it can't install the certificate on "
-                "another host: copy the key file from the host that already has the certificate, or request a "
-                "separate certificate"
-            )
+        if not is_shareable(certificate):
+            raise InvalidRequest(explain_unshareable(certificate))
         code = InvitationCode.generate()
         expires = await self.invitations.create_invitation(
             code.host_id,
@@ -102,19 +94,14 @@ class HostEnrollment:
     def list_installable_certificates(self, access: CertificateAccessFilter, limit: int) -> list[Certificate]:
         """Return up to `limit` visible certificates that can be installed on a host."""
         visible = (certificate for _, certificate in self.state.certificates.items() if access.covers(certificate))
-        installable = (
-            certificate
-            for certificate in visible
-            if _server_has_private_key(certificate) and certificate.owner != SERVER_OWNER
-        )
-        return sorted(islice(installable, limit), key=attrgetter("key"))
+        return sorted(islice(filter(is_shareable, visible), limit), key=attrgetter("key"))
 
     def count_with_key_on_host(self, access: CertificateAccessFilter) -> int:
         """Return how many visible certificates of users can't be installed, because the server lacks their keys."""
         without_key = (
             certificate
             for _, certificate in self.state.certificates.items()
-            if not _server_has_private_key(certificate) and certificate.owner != SERVER_OWNER
+            if not is_shareable(certificate) and certificate.owner != SERVER_OWNER
         )
         return sum(map(access.covers, without_key))
 
@@ -242,11 +229,6 @@ class HostEnrollment:
 
 def _digest_names(certificate: Certificate) -> str:
     return compute_truncated_sha256(",".join(sorted(map(str, certificate.identifiers))))
-
-
-def _server_has_private_key(certificate: Certificate) -> bool:
-    """Return True if the server has the private key, so the certificate can be installed on any host."""
-    return not (certificate.csr or certificate.acme_account)
 
 
 def build_host_token_purpose(host: str) -> str:

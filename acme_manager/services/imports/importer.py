@@ -64,22 +64,41 @@ class CertificateImporter:
     _reader: UploadReader = attrs.field(factory=UploadReader, init=False)
 
     async def import_files(
-        self, caller: Token, files: Sequence[UploadedFile], password: str, options: ImportOptions
+        self,
+        caller: Token,
+        files: Sequence[UploadedFile],
+        password: str,
+        options: ImportOptions,
+        *,
+        bundle_if_new: bool = False,
     ) -> ImportResult:
-        """Import a certificate. Raises ImportNotConfirmed, and the errors of `ImportTargets.run_as_job`."""
+        """Import a certificate. Raises ImportNotConfirmed, and the errors of `ImportTargets.run_as_job`.
+
+        `bundle_if_new` makes `bundle` the default for a new certificate, unless an agent has requested the certificate.
+        """
         upload = await self._reader.read(files, password)
         leaf = await compute_in_thread(find_leaf, upload.certificates, upload.private_keys)
         id = options.to_certificate_id(caller.username, leaf.names[0].value)
         if not (options.name or options.domain or upload.private_keys):
             id = await self.keys.find_certificate_id(caller, leaf, id)
-        return await self.targets.run_as_job(caller, id, partial(self._import, caller, upload, leaf, options))
+        work = partial(self._import, caller, upload, leaf, options, bundle_if_new=bundle_if_new)
+        return await self.targets.run_as_job(caller, id, work)
 
     async def _import(
-        self, caller: Token, upload: Upload, leaf: ImportedLeaf, options: ImportOptions, target: ImportTarget
+        self,
+        caller: Token,
+        upload: Upload,
+        leaf: ImportedLeaf,
+        options: ImportOptions,
+        target: ImportTarget,
+        *,
+        bundle_if_new: bool,
     ) -> ImportResult:
         key = await self.keys.find_key(caller, leaf, upload, target)
         chain = await compute_in_thread(self._build_chain, leaf, upload, target)
         settings = _choose_settings(leaf, key, options, target)
+        if bundle_if_new and target.current is None and not key.settings.csr:
+            settings.setdefault("bundle", True)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
         review = await self.reviewer.review(leaf, chain, key, target.current)
         # The record of a host's key has the names of its CSR, to which the CA may have added names.

@@ -45,6 +45,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url, 
 from acme_manager.domain.endpoints.status import list_unmonitored_names
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
+from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
 from acme_manager.errors import (
@@ -265,6 +266,7 @@ def _build_actions_context(
         "tab": _get_selected_tab(has_guides=bool(guides)),
         "tab_links": {tab: build_certificate_page_url(record, tab=tab, usage=usage) for tab in _TABS},
         "guides": guides,
+        "sharing_advice": explain_unshareable(record),
         "endpoint": endpoint,
         "is_client_only": is_client_only,
         "is_for_clients": is_for_clients,

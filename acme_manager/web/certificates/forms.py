@@ -95,6 +95,8 @@ async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseE
     form = preselect_purpose(form, issuers)
     if error is None:
         form = preselect_default_issuer(form, issuers)
+        if not form["key"]:  # a restored form has this field, and keeps its unchecked box
+            form = form.with_values(bundle="on")
     needs_issuer = error is None and not form["issuer"] and len(issuers[CertificatePurpose.SERVER]) > 1
     owner = _authorize_requested_owner(viewer, form) if needs_issuer else ""
     if owner:

@@ -64,7 +64,9 @@ async def submit_import(viewer: Viewer, form: Form) -> Response:
         allow_in_use=form.is_checked("allow_in_use"),
     )
     password = form.sent.get("password", "")
-    result = await imports.import_certificate(viewer, _get_owner(viewer, form), files, password, options)
+    result = await imports.import_certificate(
+        viewer, _get_owner(viewer, form), files, password, options, bundle_if_new=True
+    )
     if result.notices or result.previous_needs_revocation:
         return await render_page("certificates/import_result.html", viewer, result=result)
     return redirect_to(build_certificate_page_url(result.certificate, flash="imported"))

@@ -22,6 +22,7 @@ async def test_upload_edit_and_renewal_with_a_warning():
         assert OWN_KEY.decode().splitlines()[1] not in refused.text
         page = await browser.follow(await browser.upload(form, files | {"ca.pem": CA_BUNDLE}, name="shop"))
         assert not page.has_form("certificate-renew")
+        assert (await buyer.fetch())["bundle"]
 
         edit_form = (await browser.get("certificate-update?owner=alice&name=shop")).form("certificate-update")
         assert "Ask Pat" in (await browser.follow(await browser.submit(edit_form, renewal_note="Ask Pat"))).text

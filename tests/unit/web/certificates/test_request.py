@@ -50,7 +50,6 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
             renewal_days="5-10",
             labels="env=prod,team=web",
             challenge="dns:auto",
-            bundle="on",
         )
         assert page.goes_to == "certificate?owner=alice&name=shop&said=requested"
         await api.settle()

@@ -169,9 +169,9 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
         admin = await administrator(api)
         adding = await admin.get("host-add")
         assert "No certificates yet" not in adding.text
-        for card in (adding.id("key-on-host"), (await admin.get(PAGE)).id("install")):
-            assert "Copy the private key" in card.text
-            assert "certificate_backup" in card.text
+        assert "makes the certificate shareable" in adding.id("key-on-host").text
+        advice = (await admin.get(PAGE)).id("second-host").text
+        assert "acme-manager certificate update alice/test/example.com --clear csr" in advice
 
 
 async def test_private_ca_pages_link_to_the_setup_of_the_verifying_server(monkeypatch: pytest.MonkeyPatch) -> None:

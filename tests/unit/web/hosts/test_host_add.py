@@ -179,6 +179,8 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         assert "bad installed, but not served: a:443: connection refused Check that the web server" in arrivals
         assert "new agent installed, fetching the certificate" in arrivals
         assert "old outdated, fetching" in arrivals
+        details = await admin.get("certificate?owner=alice&issuer=test&domain=example.com")
+        assert "/install/" in (await admin.submit(details.form("host-add"))).id("install-command").text
         clock.at += timedelta(days=3)
         arrivals = (await (await administrator(api)).get(PAGE)).id("setup-progress").text
         assert "good last seen 3 days ago: installed · serving on :443 If the status" in arrivals

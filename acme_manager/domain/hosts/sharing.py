@@ -1,0 +1,42 @@
+"""Decides whether further hosts can install a certificate, and explains how to make that possible."""
+
+from __future__ import annotations
+
+import shlex
+
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
+
+
+def is_shareable(certificate: Certificate) -> bool:
+    """Return True if the server has the certificate's private key, and may send the key to hosts."""
+    return not (certificate.csr or certificate.acme_account or certificate.owner == SERVER_OWNER)
+
+
+def explain_unshareable(certificate: Certificate) -> str:
+    """Return why no host can be added to a certificate, and what to do; empty if a host can be added."""
+    if is_shareable(certificate):
+        return ""
+    if certificate.owner == SERVER_OWNER:
+        return (
+            f"the certificate '{certificate.key}' belongs to this server, and its private key is never sent to a "
+            "host: request a separate certificate for another owner"
+        )
+    reason = "the server does not have this certificate's private key, so no other host can install the certificate"
+    owner = shlex.quote(certificate.owner)
+    if certificate.acme_account:
+        names = shlex.join(name.value for name in certificate.identifiers)
+        return (
+            f"{reason}. An ACME client keeps the key. Request a separate certificate with `acme-manager certificate "
+            f"request {names} --owner {owner} --issuer {shlex.quote(certificate.issuer)} --name NEW_NAME`"
+        )
+    if certificate.imported:
+        return (
+            f"{reason}. Import the certificate with its chain and key under another name, with `acme-manager "
+            f"certificate import FULLCHAIN_FILE KEY_FILE --owner {owner} --name NEW_NAME`"
+        )
+    entry_name = certificate.key.removeprefix(f"{certificate.owner}/")
+    return (
+        f"{reason}. If an agent requests the certificate, first replace the request fields of that agent's entry with "
+        f"`install: {entry_name}`. Then reissue the certificate with a key that the server generates: "
+        f"`acme-manager certificate update {shlex.quote(certificate.key)} --clear csr`"
+    )
