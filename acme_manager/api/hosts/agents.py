@@ -425,7 +425,10 @@ async def enroll_agent() -> Response:
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
-        token, bearer = await codes.enroll_host(invitation, params.host, existing_token, by=describe_client_address())
+        token_hosts = current_services().host_access.list_hosts_using_token(existing_token) if existing_token else ()
+        token, bearer = await codes.enroll_host(
+            invitation, params.host, existing_token, by=describe_client_address(), token_hosts=token_hosts
+        )
         before = {"token": existing_token.id, **get_token_audit_fields(existing_token)} if existing_token else None
         request.audit_detail = describe_field_changes(before, {"token": token.id, **get_token_audit_fields(token)})
         if bearer:

@@ -7,7 +7,7 @@ storage key, which is not secret: the token is created only when the code is red
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -24,6 +24,7 @@ from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
@@ -134,10 +135,17 @@ class HostEnrollment:
         return certificate
 
     async def enroll_host(
-        self, invitation: Invitation, host: str, current_token: Token | None, *, by: str
+        self,
+        invitation: Invitation,
+        host: str,
+        current_token: Token | None,
+        *,
+        by: str,
+        token_hosts: Collection[str] = (),
     ) -> tuple[Token, str]:
         """Redeem an enrollment code, and return the host's token and its new bearer value.
 
+        `token_hosts` are the hosts that have reported with `current_token`.
         The bearer value is empty if the host keeps its `current_token`. Raises Conflict if the code was used or the
         current token can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
         """
@@ -170,21 +178,30 @@ class HostEnrollment:
                 "--revoke-tokens', and repeat the install command. The host then gets no renewals of the previous "
                 "owner's certificates"
             )
-        can_read = Scope.READ in current_token.scope
-        if not (can_read and current_token.read_access.covers(certificate)) and not (
-            can_read and current_token.host == host
-        ):
+        is_readable = current_token.read_access.covers(certificate)
+        is_own_token = current_token.host == host
+        gets_binding = (is_own_token or set(token_hosts) == {host}) and self._can_add_binding(current_token)
+        if Scope.READ not in current_token.scope or not (is_readable or is_own_token or gets_binding):
             raise Conflict(
-                f"the token of this host's agent ({current_token.id}) may not read this certificate. Ask an "
-                "administrator for a token that can read all certificates of this host, write the token to "
-                "/etc/acme-manager/token, and run the install command again"
+                f"the token of this host's agent ({current_token.id}) may not read this certificate, and other hosts "
+                "may use that token. Ask an administrator for a token that can read all certificates of this host "
+                "('acme-manager token create --install ID'), write the token to /etc/acme-manager/token, and run the "
+                "install command again"
             )
         await self.invitations.redeem_invitation(invitation, by)
-        if not current_token.read_access.covers(certificate):
+        if not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate)):
             current_token = await self.tokens.grant_certificate(
                 current_token.id, certificate, get_invitation_origin(invitation)
             )
         return current_token, ""
+
+    def _can_add_binding(self, token: Token) -> bool:
+        """Return True if a restricted token can get a read-only binding, which leaves its patterns unchanged."""
+        if token.certificates:
+            return token.has_read_only_bindings
+        is_requesting = not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
+        is_supported = self.tokens.cluster_supports_format(formats.TOKEN_INSTALLS)
+        return is_requesting and is_supported and token.read_access.is_restricted
 
     async def record_enrollment_error(self, invitation: Invitation, host: str, error: str) -> str:
         """Store why a host can't use a code yet, for the page that shows the install command.

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_from_json
+from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.services.access.install_commands import InstallCommandCreator
@@ -146,6 +147,25 @@ async def test_host_keeps_existing_token_that_cannot_access_certificate() -> Non
             assert reason in (await response.get_json())["detail"]
         covered = await api.client.post(HOST, json={"code": code, "host": "web-1"}, headers=api.token(Scope.READ))
         assert (await covered.get_json())["token"] == ""
+
+
+@pytest.mark.parametrize("pattern", ["own.example.com", "example.com"])
+@pytest.mark.parametrize("hosts", [("web-1",), ("web-1", "web-2")])
+async def test_requesting_token_is_bound_unless_other_hosts_use_the_token(pattern: str, hosts: tuple[str, ...]) -> None:
+    async with open_api() as api:
+        certificate = (await api.world.certificates.request(ALICE, certificate_params())).certificate
+        tokens = api.services.access.tokens
+        params = TokenParams(username="alice", scope=(Scope.READ, Scope.CREATE, Scope.UPDATE), domains=(pattern,))
+        token, bearer = await tokens.create_token(params)
+        for host in hosts:
+            api.services.activity.reports.accept_report("alice", AgentHostReport(host=host), sender=token.id)
+        await join(api, await create_enrollment_code(api), bearer=bearer)
+        updated = tokens.get_token(token.id)
+        if len(hosts) > 1:
+            assert updated == token
+        else:
+            assert (updated.domains, updated.installs) == ((pattern,), ("test/example.com",))
+            assert not updated.write_access.covers(certificate)
 
 
 async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key() -> None:
