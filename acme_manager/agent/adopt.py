@@ -243,7 +243,7 @@ def import_certificates(
     for identity, configured in config.certificates_by_identity.items():
         names = get_certificate_names(configured)
         importable = scan.by_names_and_key_type.get((names, configured.key_type.lower())) or scan.by_names.get(names)
-        if importable is None:
+        if importable is None or configured.install:
             continue
         imported_key_type = detect_key_type(importable.key)
         result = ImportResult(
@@ -285,7 +285,9 @@ def suggest_config_entries(config: AgentConfig, scan: CertificateFileScan) -> st
         return set(get_certificate_paths(common, name or f"{_ISSUER_PLACEHOLDER}/{domain}").list_public_paths())
 
     used_paths = {
-        file for configured in config.certificates for file in installed_paths(configured.name, configured.domain)
+        file
+        for configured in config.certificates
+        for file in installed_paths(configured.install or configured.name, configured.domain)
     }
     configured_name_sets = {get_certificate_names(configured) for configured in config.certificates}
     snippets = []

@@ -42,11 +42,10 @@ class PlannedStepResult(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class PlanExecutor:
-    """Applies planned steps. With `pull_only`, files are installed regardless of `certificate_deploy`."""
+    """Applies planned steps."""
 
     context: RunContext
     backup: VaultKeyBackup | None = None
-    pull_only: bool = False
     refusal_reasons: Mapping[str, str] = attrs.field(factory=dict)  # by identity; these certificates are not ordered
     nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a step fail
     # Received from the server in this run, by identity.
@@ -65,9 +64,8 @@ class PlanExecutor:
 
     async def repair_damaged_links(self, plan_input: PlanInput) -> None:
         """Rebuild the damaged links of this host's certificates. This precedes all steps, and needs no server."""
-        for subject in map(plan_input.for_certificate, plan_input.disk):
-            is_wanted = subject.configured or (self.pull_only and subject.server_certificate)
-            if not (subject.disk.link_damage and is_wanted and self._installer.installs_files):
+        for subject in map(plan_input.for_certificate, plan_input.wanted_identities):
+            if not (subject.disk.link_damage and self._installer.installs_files(subject.identity)):
                 continue
             paths = self.context.certificate_files(subject.identity).paths
             try:
@@ -199,7 +197,6 @@ class PlanExecutor:
         return CertificateInstaller(
             context=self.context,
             backup=self.backup,
-            pull_only=self.pull_only,
             nonfatal_errors=self.nonfatal_errors,
             received_certificates=self.received_certificates,
         )
@@ -223,5 +220,4 @@ class PlanExecutor:
             installer=self._installer,
             keys=self._keys,
             orderer=self._orderer,
-            pull_only=self.pull_only,
         )

@@ -20,7 +20,9 @@ def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
         rows += [
             {"action": "revoke", "certificate": identity, "reason": _DEFERRED_REVOCATION_REASON}
             for identity, entry in prepared.plan_input.record.items()
-            if entry.doomed and entry.doomed != entry.fingerprint
+            if entry.doomed
+            and entry.doomed != entry.fingerprint
+            and not prepared.context.config.only_installs(identity)
         ]
     return rows
 

@@ -14,7 +14,7 @@ from acme_manager.errors import AcmeManagerError
 
 async def track_failed_requests(prepared: PreparedRun, results: Sequence[PlannedStepResult]) -> None:
     """Record this run's failed requests, and dismiss earlier requests whose entry was reverted or removed."""
-    if prepared.plan_input.pull_only or isinstance(prepared.plan_input.server, FailedServerQuery):
+    if prepared.context.config.installs_all or isinstance(prepared.plan_input.server, FailedServerQuery):
         return
     state_file = prepared.context.state_file
     listed = {identity for listing in state_file.state.configurations.values() for identity in listing.certificates}

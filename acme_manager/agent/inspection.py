@@ -143,13 +143,10 @@ def absolute_config_path(flags: AgentFlags) -> str:
 def inspect_installed_files(plan_input: PlanInput) -> dict[str, InstalledFilesState]:
     """Return the state of the files of all certificates that this agent manages, or has managed."""
     config = plan_input.config
-    server = plan_input.server
     if config.common.certificate_dir is None:
         return {}
-    on_server = {} if isinstance(server, FailedServerQuery) else server
-    pulled = on_server if plan_input.pull_only else ()
     on_devices = {configured.identity for configured in config.certificates if configured.device_key}
-    identities = dict.fromkeys([*config.certificates_by_identity, *pulled, *plan_input.record])
+    identities = dict.fromkeys([*plan_input.wanted_identities, *plan_input.record])
     return {
         identity: inspect_certificate_files(config.common, plan_input.for_certificate(identity))
         for identity in identities

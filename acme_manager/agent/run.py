@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
@@ -40,7 +39,6 @@ from acme_manager.agent.destinations.results import (
 from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
 from acme_manager.agent.failed_requests import track_failed_requests
 from acme_manager.agent.files.backup import VaultKeyBackup
-from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.files.retained_keys import delete_expired_keys
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import HookRunner, revoke_replaced_versions
@@ -50,6 +48,7 @@ from acme_manager.agent.inspection import (
     add_safety_checks,
     inspect_installed_files,
 )
+from acme_manager.agent.matching import complete_install_entries, list_followed_names, match_server_certificates
 from acme_manager.agent.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
 from acme_manager.agent.planning.model import (
@@ -62,7 +61,12 @@ from acme_manager.agent.planning.model import (
 from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.prepared_run import PreparedRun
 from acme_manager.agent.resources import ReusableResource
-from acme_manager.agent.run_records import CONFIGURATION_WARNING, record_config_changes, record_problems_and_warnings
+from acme_manager.agent.run_records import (
+    CONFIGURATION_WARNING,
+    record_config_changes,
+    record_installed_certificates,
+    record_problems_and_warnings,
+)
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (
@@ -82,13 +86,12 @@ from acme_manager.agent.server.report import (
     get_reported_host_name,
     sanitize_report_text,
 )
-from acme_manager.agent.state.model import AgentState, CertificateStateEntry
+from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
 from acme_manager.agent.steps.model import OrderRetryState
 from acme_manager.agent.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.names import is_spiffe_id, normalize_name
 from acme_manager.domain.hosts.host_report import MAX_UNDONE_ITEMS
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.errors import ConfigInvalid
@@ -104,7 +107,6 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 _MAX_CONCURRENT_STEPS = 4  # the server and its CA do most of the work
-_UNSAFE_PATH_PART = re.compile(r"[/\\\0]|\.\.|\A\.?\Z")  # a name that would lead a path out of its folder
 EMPTY_CONFIGURATION = (
     "the configuration file is empty, so the agent manages no certificates: add the sections 'common' and 'certificate'"
 )
@@ -266,14 +268,13 @@ class AgentRunner:
         logging.getLogger("httpx").setLevel(logging.INFO if config.common.http_client_debug else logging.WARNING)
         state_file = await open_state_file(config.common, self.unwritten_changes, read_only=read_only)
         async with self.open_server_client(config.common) as server_client, self._open_backup(config) as backup:
-            followed = None if self.flags.pull_only else {*config.certificates_by_identity, *state_file.entries}
             context = RunContext(config, server_client, state_file, self.metrics, self.clock, forced)
             plan = partial(self._plan_run, loaded, context, backup, cleanup=cleanup, order_now=order_now)
             kept_list = self.list_cache.reuse_list(server_client) if periodic else None
-            prepared = None if kept_list is None else await plan(self._index_server_certificates(kept_list, followed))
+            prepared = None if kept_list is None else await plan(self._index_server_certificates(context, kept_list))
             # The kept list can be one heartbeat behind, so the agent never acts on that list.
             if prepared is None or any(step.action is not StepAction.KEEP or step.blocked for step in prepared.steps):
-                prepared = await plan(await self._fetch_server_certificates(server_client, followed))
+                prepared = await plan(await self._fetch_server_certificates(context))
             yield prepared
 
     async def _plan_run(
@@ -287,15 +288,10 @@ class AgentRunner:
         order_now: str,
     ) -> PreparedRun:
         """Inspect this host, and plan the steps for this list of the server's certificates."""
-        config = loaded.config
+        listed = {} if isinstance(server, FailedServerQuery) else server
+        config = complete_install_entries(loaded.config, context.state_file.entries, listed)
+        context = replace(context, config=config)
         server_time = context.server_client.server_time
-        if self.flags.pull_only and not isinstance(server, FailedServerQuery):
-            for clash in dict.fromkeys(find_file_name_collisions(config.common, sorted(server)).values()):
-                _log.warning(
-                    "two certificates have the same file name, so only one of them gets this file: rename one of "
-                    "the certificates shown in the reason field",
-                    reason=clash,
-                )
         plan_input = PlanInput(
             config=config,
             server=server,
@@ -305,10 +301,9 @@ class AgentRunner:
             server_now=None if server_time is None else server_time.timestamp(),
             max_deletions=self.flags.deletion_limit,
             order_now=order_now,
-            pull_only=self.flags.pull_only,
             cleanup=cleanup,
             forced=context.forced,
-            backup_enabled=backup is not None,
+            backup_enabled=backup is not None and config.common.certificate_backup,
         )
         config_listings = context.state_file.state.configurations
         inspect_host = partial(
@@ -346,7 +341,7 @@ class AgentRunner:
 
     @asynccontextmanager
     async def _open_backup(self, config: AgentConfig) -> AsyncIterator[VaultKeyBackup | None]:
-        if config.vault is None or not (config.common.certificate_backup or self.flags.pull_only):
+        if config.vault is None or not (config.common.certificate_backup or config.installs_any):
             yield None
             return
         from acme_manager.storage.vault import open_vault  # noqa: PLC0415 few hosts need this slow import
@@ -369,46 +364,28 @@ class AgentRunner:
         load = partial(load_agent_config, environ=self.environ, pull=flags.pull_only, secret_files=flags.secret_files)
         return self.last_configuration.load_or_use_last_valid(path, load, self.clock.now().timestamp())
 
-    async def _fetch_server_certificates(
-        self, server_client: ServerClient, followed: Collection[str] | None
-    ) -> Mapping[str, Certificate] | FailedServerQuery:
-        """Return the server's certificates by identity, and track changes to those in `followed` (None: all)."""
+    async def _fetch_server_certificates(self, context: RunContext) -> Mapping[str, Certificate] | FailedServerQuery:
+        """Return the server's certificates by identity, and track changes to this host's certificates."""
         try:
-            certificates = await self.list_cache.fetch_list(server_client)
+            certificates = await self.list_cache.fetch_list(context.server_client)
         except (ServerUnavailable, ServerRejectedRequest) as error:
             self.metrics.server_unreachable.set(1)
             return FailedServerQuery(str(error))
-        return self._index_server_certificates(certificates, followed)
+        return self._index_server_certificates(context, certificates)
 
     def _index_server_certificates(
-        self, certificates: Sequence[Certificate], followed: Collection[str] | None
+        self, context: RunContext, certificates: Sequence[Certificate]
     ) -> Mapping[str, Certificate]:
         self.metrics.server_unreachable.set(0)
-        by_identity: dict[str, Certificate] = {}
-        for certificate in certificates:
-            if has_unsafe_file_name(certificate):
-                _log.warning(
-                    "certificate from the server ignored, because its name would create files outside certificate_dir. "
-                    "To install it, recreate it on the server with a name that is a plain file name",
-                    name=certificate.id.key,
-                )
-            else:
-                by_identity[certificate_identity(certificate)] = certificate
-        if followed is None:
-            self.list_tracker.record_list_read(certificates, None)
-        else:
-            server_names = (
-                certificate.key.partition("/")[2]
-                for identity, certificate in by_identity.items()
-                if identity in followed
-            )
-            self.list_tracker.record_list_read(certificates, {*followed, *server_names})
+        record = context.state_file.entries
+        by_identity = match_server_certificates(context.config, record, certificates)
+        self.list_tracker.record_list_read(certificates, list_followed_names(context.config, record, by_identity))
         self.metrics.server_list.certificates = by_identity
         return by_identity
 
     async def apply_plan(self, prepared: PreparedRun) -> AgentRunResult:
         """Apply the planned steps, then run the hooks, verify, report, deliver to destinations and revoke."""
-        self.metrics.role.set(ROLE_PULL_ONLY if self.flags.pull_only else ROLE_FULL)
+        self.metrics.role.set(ROLE_PULL_ONLY if prepared.context.config.requests_nothing else ROLE_FULL)
         if prepared.context.config == AgentConfig():
             return AgentRunResult(problems=[EMPTY_CONFIGURATION], exit_code=INCOMPLETE)
         problems = await self._record_config_and_renew_credentials(prepared)
@@ -417,14 +394,13 @@ class AgentRunner:
         executor = PlanExecutor(
             context=prepared.context,
             backup=prepared.backup,
-            pull_only=self.flags.pull_only,
             refusal_reasons=prepared.loaded.ignored_format_passwords,
             failed_orders=self.failed_orders,
         )
         await executor.repair_damaged_links(prepared.plan_input)
         hooks = HookRunner(context=prepared.context, environ=self.environ)
         steps = filterfalse(executor.is_in_order_backoff, prepared.steps)
-        pre_command_errors = [] if self.flags.pull_only else await hooks.run_pre_command(steps)
+        pre_command_errors = await hooks.run_pre_command(steps)
         if pre_command_errors:  # certificates that the server has renewed are still installed
             summary = pre_command_errors[0].partition(": ")[0]  # the command's output may contain secrets
             problems.append(f"nothing was changed on the server, because pre_cmd_run failed: {summary}")
@@ -498,9 +474,7 @@ class AgentRunner:
             entries = (await open_state_file(config.common)).entries
             disk = {identity: InstalledFilesState(fingerprint=entry.fingerprint) for identity, entry in entries.items()}
             plan_input = PlanInput(config=config, server={}, disk=disk, record=entries, unix_now=unix_now)
-            last_report = build_host_report(
-                get_reported_host_name(), plan_input, {}, unix_now, pull=self.flags.pull_only
-            )
+            last_report = build_host_report(get_reported_host_name(), plan_input, {}, unix_now)
         last_report = attrs.evolve(
             last_report, crls=await self.trust_files.list_crls_for_report(config.common.certificate_dir)
         )
@@ -595,7 +569,6 @@ class AgentRunner:
                 verification.results,
                 context.unix_now,
                 addresses=verification.addresses,
-                pull=self.flags.pull_only,
             ),
             foreign=tuple(self.verifier.prober.unmanaged) if context.config.common.discover else (),
             undone=tuple(map(sanitize_report_text, open_problems[:MAX_UNDONE_ITEMS])),
@@ -616,6 +589,8 @@ class AgentRunner:
             problems.append(
                 f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"
             )
+        record_installed = partial(record_installed_certificates, prepared.plan_input)
+        await prepared.context.state_file.apply_change(record_installed, problems)
         with collecting_state_write_errors(problems):
             await record_config_changes(prepared, self.flags)
         problems += await self._renew_and_save_credentials(prepared.context)
@@ -691,16 +666,3 @@ def _compute_run_exit_code(command_errors: Sequence[str], problems: Sequence[str
     if command_errors:
         return COMMAND_FAILED
     return INCOMPLETE if problems else OK
-
-
-def has_unsafe_file_name(certificate: Certificate) -> bool:
-    """Return True if a certificate from the server could create files outside `certificate_dir`."""
-    parts = [certificate.name or "-", certificate.issuer]
-    if not (certificate.name and is_spiffe_id(certificate.domain)):  # those files are named after `name`
-        parts.append(certificate.domain)
-    return any(map(_UNSAFE_PATH_PART.search, parts))
-
-
-def certificate_identity(certificate: Certificate | CertificateStateEntry) -> str:
-    """Return the identity that a configuration entry for this certificate has, in the server's domain spelling."""
-    return certificate.name or f"{certificate.issuer}/{normalize_name(certificate.domain)}"

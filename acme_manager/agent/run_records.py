@@ -8,23 +8,51 @@ from functools import partial
 
 import attrs
 
+from acme_manager.agent.config.model import InstallEntry
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.inspection import (
     absolute_config_path,
 )
+from acme_manager.agent.matching import find_read_only_identities
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
     OtherConfigStatus,
+    PlanInput,
 )
 from acme_manager.agent.prepared_run import PreparedRun
 from acme_manager.agent.server.report import (
     get_reported_host_name,
 )
-from acme_manager.agent.state.model import ConfigListing
+from acme_manager.agent.state.model import AgentState, ConfigListing
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.observability.recent_warnings import recent_warnings
 
 CONFIGURATION_WARNING = "configuration warning"
+
+
+def record_installed_certificates(plan_input: PlanInput, state: AgentState) -> AgentState:
+    """Return the state with the current IDs of the certificates that the host only installs.
+
+    The agent gives up deleting and revoking these certificates, even if this host once requested them.
+    """
+    config = plan_input.config
+    read_only = find_read_only_identities(config, plan_input.listed_certificates)
+    entries = dict(state.certificates)
+    for identity, previous in state.certificates.items():
+        if not (config.only_installs(identity) or identity in read_only):
+            continue
+        entry = attrs.evolve(previous, ours=False, doomed="", delete_from=0.0)
+        if isinstance(config.certificates_by_identity.get(identity), InstallEntry):
+            entry = attrs.evolve(entry, from_install_entry=True, replaced_by="")
+        elif not config.only_installs(identity):  # the files of an earlier entry for the same certificate
+            entry = attrs.evolve(entry, from_install_entry=True)
+        listed = plan_input.listed_certificates.get(identity)
+        if listed and listed.fingerprint == entry.fingerprint:  # the entry describes the installed version
+            entry = attrs.evolve(
+                entry, uid=listed.ref.uid, issuer=listed.issuer, domain=listed.domain, name=listed.name, san=listed.san
+            )
+        entries[identity] = entry
+    return attrs.evolve(state, certificates=entries)
 
 
 async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> None:
@@ -35,7 +63,7 @@ async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> Non
     in case one is configured later.
     """
     plan_input = prepared.plan_input
-    steps = () if flags.pull_only else prepared.steps
+    steps = (step for step in prepared.steps if not plan_input.config.only_installs(step.identity))
     for step in steps:
         entry = plan_input.record.get(step.identity)
         disk = plan_input.disk.get(step.identity)
@@ -48,17 +76,15 @@ async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> Non
         ):
             await prepared.context.state_file.mark_as_created_here(step.identity, step.server_certificate)
         elif entry is not None and step.configured:
-            unsaved = not step.configured.device_key and (entry.unsaved or prepared.backup is None)
+            unsaved = not step.configured.device_key and (entry.unsaved or not plan_input.backup_enabled)
             await prepared.context.state_file.update_entry(
-                step.identity, delete_from=0.0, replaced_by="", unsaved=unsaved
+                step.identity, delete_from=0.0, replaced_by="", unsaved=unsaved, from_install_entry=False
             )
         elif entry is not None and step.replaced_by:
             await prepared.context.state_file.update_entry(step.identity, replaced_by=step.replaced_by)
     # Record the listing last, and only with a plan: a recorded certificate no longer counts as a replacement.
     if not isinstance(plan_input.server, FailedServerQuery):
-        identities = frozenset(
-            plan_input.server if flags.pull_only else prepared.context.config.certificates_by_identity
-        )
+        identities = frozenset(plan_input.wanted_identities)
         listing = ConfigListing(host=get_reported_host_name(), certificates=identities, ended=prepared.loaded.ended)
         deleted_paths = [
             other_config.path

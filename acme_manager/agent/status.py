@@ -39,6 +39,7 @@ from acme_manager.util.pki_files import PkiFile
 
 _THIS_HOST = "this host"  # the subject of problems that concern no single certificate
 _SEE_BELOW = "see below"
+_NOT_READABLE = "not_readable"
 _NOT_SERVED = "not_served"
 _NOT_VERIFIED = "not_verified"
 _SERVED_LABELS: Mapping[str, str] = {
@@ -174,6 +175,9 @@ def _build_status_rows(
             to_do=to_do.get(identity) or steps.get(identity),
             tlsa=_compute_tlsa_record_data(prepared, identity),
         )
+        configured = prepared.context.config.certificates_by_identity.get(identity)
+        if configured and configured.install and not (server_certificate or isinstance(server, FailedServerQuery)):
+            row = replace(row, error=_NOT_READABLE)
         if identity in results:
             served = problems.get(identity) or results[identity].message or "yes"
             row = replace(row, served=served, verification=_probe_result_to_status_code(results[identity]))
@@ -283,7 +287,12 @@ def _print_status_table(
     table = []
     for row in rows:
         short_row = replace(
-            row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, not_verified=None, tlsa=None
+            row,
+            served=_SERVED_LABELS.get(row.verification or ""),
+            verification=None,
+            not_verified=None,
+            tlsa=None,
+            error=None,
         )
         explanations = [text for text in (row.served, row.delivered) if text not in {None, "yes"}]
         explanations += row.not_verified or ()

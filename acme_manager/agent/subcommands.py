@@ -13,6 +13,7 @@ from pathlib import Path
 from shlex import quote
 from typing import TypeVar
 
+import attrs
 import httpx
 import msgspec
 import trio
@@ -32,8 +33,14 @@ from acme_manager.agent.files.retained_keys import list_retained_key_files
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hook_trial import plan_hook_trial
 from acme_manager.agent.hooks import HookRunner
+from acme_manager.agent.matching import (
+    certificate_identity,
+    complete_install_entries,
+    find_read_only_identities,
+    match_server_certificates,
+)
 from acme_manager.agent.planning.model import FailedServerQuery, PlannedStep, StepAction
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner, certificate_identity
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.server.client import ServerClient, build_request_from_config
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
@@ -153,10 +160,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         problems = list[str]()
         entries = (await open_state_file(config.common, read_only=self._flags.dry_run)).entries
         async with self._open_server_client() as server_client:
-            on_server = {
-                certificate_identity(certificate): certificate
-                for certificate in await server_client.list_certificates()
-            }
+            on_server = match_server_certificates(config, entries, await server_client.list_certificates())
             imported = {
                 identity: entry
                 for identity, entry in entries.items()
@@ -164,8 +168,9 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             }
             renewable: dict[str, Certificate | CertificateStateEntry] = {**imported, **on_server}
             with open_result_printer(as_json=self._flags.json) as print_result:
-                for certificate in _select_certificates_by_name(renewable.values(), _require_certificate_names(names)):
-                    identity = certificate_identity(certificate)
+                selected = _select_certificates_by_name(renewable, _require_certificate_names(names))
+                _refuse_installed_certificates("renew", selected, config, on_server)
+                for identity, certificate in selected.items():
                     if self._flags.dry_run:
                         print_result(identity, "would be renewed", {})
                         continue
@@ -194,6 +199,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         if not names:
             raise NotFound(f"specify a destination: {', '.join(config.destinations) or 'none is configured'}")
         state_file = await open_state_file(config.common, read_only=self._flags.dry_run)
+        config = complete_install_entries(config, state_file.entries, {})
         async with self._open_server_client() as server_client:
             context = RunContext(config, server_client, state_file, self.runner.metrics, self.runner.clock, forced=True)
             delivery_pass = self.runner.create_delivery_pass(context, names)
@@ -227,11 +233,11 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         """Run `post_cmd_run` for these installed certificates, or for all, without recording the result."""
         config = (await trio.to_thread.run_sync(self.runner.load_config)).config
         entries = (await open_state_file(config.common, read_only=True)).entries
-        candidates = dict(entries) if self._flags.pull_only else {}
+        config = complete_install_entries(config, entries, {})
+        candidates = dict(entries) if config.installs_all else {}
         for identity, entry in config.certificates_by_identity.items():
             candidates[identity] = CertificateStateEntry(issuer=entry.issuer, domain=entry.domain, name=entry.name)
-        selected = _select_certificates_by_name(candidates.values(), names) if names else candidates.values()
-        identities = [certificate_identity(certificate) for certificate in selected]
+        identities = list(_select_certificates_by_name(candidates, names) if names else candidates)
         trial = await trio.to_thread.run_sync(plan_hook_trial, config, identities)
         exit_code = OK
         with open_result_printer(as_json=self._flags.json) as print_result:
@@ -289,10 +295,14 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
 
     async def revoke(self, names: Names) -> int:
         """Revoke certificates and delete them on the server."""
+        config = self._load_config_or_default()
+        entries = (await open_state_file(config.common, read_only=True)).entries
         async with self._open_server_client() as server_client:
-            certificates = await self._fetch_named_certificates(server_client, _require_certificate_names(names))
+            on_server = match_server_certificates(config, entries, await server_client.list_certificates())
+            selected = _select_certificates_by_name(on_server, _require_certificate_names(names))
+            _refuse_installed_certificates("revoke", selected, config, on_server)
             with open_result_printer(as_json=self._flags.json) as print_result:
-                for certificate in certificates:
+                for certificate in selected.values():
                     await _print_other_hosts_using(server_client, certificate)
                     if self._flags.dry_run:
                         print_result(certificate_identity(certificate), "would be revoked and deleted", {})
@@ -307,21 +317,23 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         config = self._load_config_or_default()
         state_file = await open_state_file(config.common, read_only=self._flags.dry_run)
         async with self._open_server_client() as server_client:
-            on_server = {
-                certificate_identity(certificate): certificate
-                for certificate in await server_client.list_certificates()
-            }
+            listed = match_server_certificates(config, state_file.entries, await server_client.list_certificates())
+            # Of a removed `install` entry, only the files are deleted.
+            files_only = {identity for identity, entry in state_file.entries.items() if entry.from_install_entry}
+            files_only -= config.certificates_by_identity.keys()
+            on_server = {identity: listed[identity] for identity in listed if identity not in files_only}
             # A certificate that the server has lost may still be installed here.
             deletable: dict[str, Certificate | CertificateStateEntry] = {**state_file.entries, **on_server}
-            selected = _select_certificates_by_name(deletable.values(), _require_certificate_names(names))
+            selected = _select_certificates_by_name(deletable, _require_certificate_names(names))
+            _refuse_installed_certificates("delete", selected, config, on_server)
+            # Files are removed even if the agent no longer installs any.
+            config = attrs.evolve(config, common=attrs.evolve(config.common, certificate_deploy=True))
             context = RunContext(config, server_client, state_file, self.runner.metrics, self.runner.clock)
-            executor = PlanExecutor(context=context, pull_only=True)
+            executor = PlanExecutor(context=context)
             with open_result_printer(as_json=self._flags.json) as print_result:
                 problems = [
-                    await self._confirm_and_delete_certificate(
-                        executor, certificate_identity(certificate), on_server, print_result
-                    )
-                    for certificate in selected
+                    await self._confirm_and_delete_certificate(executor, identity, on_server, print_result)
+                    for identity in selected
                 ]
             hooks = HookRunner(context=context, environ=self.runner.environ)
             command_errors = [] if self._flags.dry_run else await hooks.run_post_commands()
@@ -394,11 +406,10 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
     async def _fetch_named_certificates(self, server_client: ServerClient, names: Names) -> Sequence[Certificate]:
         """Return the server's certificates with these names; without names, all of them."""
         certificates = await server_client.list_certificates()
-        return (
-            _select_certificates_by_name(certificates, names)
-            if names
-            else sorted(certificates, key=certificate_identity)
-        )
+        if not names:
+            return sorted(certificates, key=certificate_identity)
+        by_identity = {certificate_identity(certificate): certificate for certificate in certificates}
+        return list(_select_certificates_by_name(by_identity, names).values())
 
     def _open_server_client(self) -> AbstractAsyncContextManager[ServerClient]:
         """Open a client for the API. The configuration file may be missing: subcommands also work without a service."""
@@ -434,15 +445,30 @@ async def _print_other_hosts_using(server_client: ServerClient, certificate: Cer
         print(f"{certificate_identity(certificate)} is also used on these hosts: {', '.join(sorted(other_hosts))}")
 
 
-def _select_certificates_by_name(certificates: Collection[CertificateT], names: Names) -> Sequence[CertificateT]:
-    """Return the certificates given by name, `issuer/domain`, or an unambiguous domain. Raises NotFound."""
-    selected: list[CertificateT] = []
+def _refuse_installed_certificates(
+    command: str, identities: Collection[str], config: AgentConfig, on_server: Mapping[str, Certificate]
+) -> None:
+    """Raise InputRejected if a command would change the certificate of an `install` entry on the server."""
+    for identity in find_read_only_identities(config, on_server):
+        if identity in identities:
+            raise InputRejected(
+                f"this host only installs {identity}: {command} the certificate on its page in the web UI. To remove "
+                "only this host's files, remove the 'install' entry"
+            )
+
+
+def _select_certificates_by_name(certificates: Mapping[str, CertificateT], names: Names) -> Mapping[str, CertificateT]:
+    """Select certificates by their identity here or on the server, or by an unambiguous domain. Raises NotFound."""
+    selected: dict[str, CertificateT] = {}
     for name in names:
-        matches = [certificate for certificate in certificates if certificate_identity(certificate) == name]
+        if name in certificates:
+            selected[name] = certificates[name]
+            continue
+        matches = [identity for identity in certificates if certificate_identity(certificates[identity]) == name]
         if not matches:
             matches = [
-                certificate
-                for certificate in certificates
+                identity
+                for identity, certificate in certificates.items()
                 if parse_san_leniently(clean_pasted_name(name.removeprefix(f"{certificate.issuer}/")))
                 == parse_san_leniently(certificate.domain)
             ]
@@ -452,8 +478,7 @@ def _select_certificates_by_name(certificates: Collection[CertificateT], names: 
                 f"this token has access to {quantity} '{name}': run `acme-manager-client list`, and specify "
                 "one of the listed certificates as issuer/domain"
             )
-        if matches[0] not in selected:
-            selected += matches
+        selected[matches[0]] = certificates[matches[0]]
     return selected
 
 

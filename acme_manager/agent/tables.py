@@ -51,6 +51,7 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     not_verified: Sequence[str] | None = None  # names, addresses and ports that verification has skipped
     delivered: str | None = None  # to all destinations
     to_do: str | None = None
+    error: str | None = None  # a code for `to_do`, for scripts
     tlsa: str | None = None  # the data of the TLSA record for the installed certificate's key
 
 

@@ -138,8 +138,10 @@ def _check_agent_config(flags: AgentFlags, environ: Mapping[str, str]) -> int:
     common = loaded.config.common
     for warning in warn_about_temporary_folder(common, Path(flags.config_path)):
         print(f"warning: {warning}")
-    host_certificates = [certificate for certificate in loaded.config.certificates if not certificate.device_key]
-    if host_certificates and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):
+    host_certificates = [
+        certificate for certificate in loaded.config.certificates if not (certificate.device_key or certificate.install)
+    ]
+    if host_certificates and not (common.certificate_deploy or common.certificate_backup):
         print(
             "warning: common: no certificates will be ordered, because certificate_deploy (install on this host) and "
             "certificate_backup (store in Vault) are both off. To order and install the listed certificates, set "

@@ -153,8 +153,8 @@ def test_configured_and_foreign_certificates_are_never_deleted(situation: PlanIn
         if step.action in {StepAction.DELETE, StepAction.REMOVE, StepAction.SCHEDULE}:
             assert step.identity not in situation.config.certificates_by_identity
             assert situation.record[step.identity].ours
-    pulled = {step.action for step in plan_steps(replace(situation, pull_only=True))}
-    assert pulled <= {StepAction.KEEP, StepAction.FETCH, StepAction.RESTORE, StepAction.REPAIR, StepAction.REISSUE}
+    pulled = {step.action for step in plan_steps(replace(situation, config=situation.config.as_pull_only()))}
+    assert pulled <= {StepAction.KEEP, StepAction.FETCH, StepAction.RESTORE, StepAction.REPAIR}
 
 
 @given(situations())

@@ -3,8 +3,8 @@
 These are warnings and never errors, so that configurations of earlier releases still start. A setting that has its
 default value is not reported.
 
-The request fields of an entry (`san`, `key_type` and so on) are accepted in pull-only mode, because the install command
-writes them. The planner reports those that differ from the server's certificate.
+The request fields of an entry (`san`, `key_type` and so on) are accepted in pull-only mode, because earlier install
+commands wrote them. The planner reports those that differ from the server's certificate.
 """
 
 from __future__ import annotations
@@ -49,16 +49,12 @@ _COMMON_FILE_SETTINGS = ("certificate_file_perm", "certificate_keyfile_perm", "c
 _ENTRY_FILE_SETTINGS = ("formats", "key_format", "owner", "group", "check", "post_cmd_run", "rollback")
 
 
-def find_ineffective_settings(
-    config: AgentConfig, raw_common: Mapping[str, Any], *, pull: bool
-) -> Iterator[SettingError]:
+def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]) -> Iterator[SettingError]:
     """Yield at most one warning for each setting. `raw_common` is the section `common` as written in the file."""
-    for key, message in _keep_first_warning_per_key(_find_ineffective_common_settings(config, raw_common, pull=pull)):
+    for key, message in _keep_first_warning_per_key(_find_ineffective_common_settings(config, raw_common)):
         yield ("common", key), message
     for index, entry in enumerate(config.certificates):
-        for key, message in _keep_first_warning_per_key(
-            _find_ineffective_certificate_settings(entry, config.common, pull=pull)
-        ):
+        for key, message in _keep_first_warning_per_key(_find_ineffective_certificate_settings(entry, config.common)):
             yield ("certificate", index, key), message
     used_destinations = {name for entry in config.certificates for name in entry.destinations}
     for index, name in enumerate(config.destinations):
@@ -67,7 +63,7 @@ def find_ineffective_settings(
                 ("destinations", index),
                 (f"is not used by any certificate: add 'destinations: [{name}]' to a certificate"),
             )
-    if config.vault is not None and not pull and "certificate_backup" not in raw_common:
+    if config.vault is not None and not config.installs_any and "certificate_backup" not in raw_common:
         yield ("storage", "vault"), "has no effect: keys are only backed up with 'certificate_backup: true' in 'common'"
 
 
@@ -100,16 +96,15 @@ def warn_about_temporary_folder(common: CommonSection, config_path: Path) -> Ite
         )
 
 
-def _find_ineffective_common_settings(
-    config: AgentConfig, raw_common: Mapping[str, Any], *, pull: bool
-) -> Iterator[_KeyWarning]:
+def _find_ineffective_common_settings(config: AgentConfig, raw_common: Mapping[str, Any]) -> Iterator[_KeyWarning]:
     common = config.common
-    if pull:
+    if config.requests_nothing:
+        no_effect = _NO_EFFECT_IN_PULL_MODE if config.installs_all else "has no effect on 'install' entries"
         for key in _list_non_default_keys(common, _IGNORED_IN_PULL_MODE):
-            yield key, f"{_NO_EFFECT_IN_PULL_MODE}: {_IGNORED_IN_PULL_MODE[key]}. Remove this setting"
+            yield key, f"{no_effect}: {_IGNORED_IN_PULL_MODE[key]}. Remove this setting"
         if raw_common.get("certificate_deploy") is False:
-            yield "certificate_deploy", f"{_NO_EFFECT_IN_PULL_MODE}, which always installs files: remove this setting"
-    elif _is_backup_only(common):
+            yield "certificate_deploy", f"{no_effect}, because the files are always installed: remove this setting"
+    elif _is_backup_only(common) and not config.installs_any:
         for key in _list_non_default_keys(common, _COMMON_FILE_SETTINGS):
             yield key, _NEEDS_DEPLOY
     yield from _find_ineffective_command_settings(config)
@@ -118,7 +113,7 @@ def _find_ineffective_common_settings(
     if common.trust and common.certificate_dir is None:
         yield "trust", "has no effect: set 'certificate_dir' in 'common', where the CA's files are written"
     if _list_non_default_keys(common, ["cert_days_renewal"]) and not all(
-        entry.renewal_days for entry in config.certificates
+        entry.renewal_days or entry.install for entry in config.certificates
     ):
         yield "cert_days_renewal", "applies only to imported certificates: set 'renewal_days' on each certificate"
 
@@ -138,15 +133,15 @@ def _find_ineffective_command_settings(config: AgentConfig) -> Iterator[_KeyWarn
 
 
 def _find_ineffective_certificate_settings(
-    entry: ConfiguredCertificate, common: CommonSection, *, pull: bool
+    entry: ConfiguredCertificate, common: CommonSection
 ) -> Iterator[_KeyWarning]:
     if entry.device_key:
         for key in _list_non_default_keys(entry, [*_ENTRY_FILE_SETTINGS, "key_renewal"]):
             yield key, "has no effect with 'device_key', which keeps no key or files on this host: remove this setting"
-    elif not pull and _is_backup_only(common):
+    elif not entry.install and _is_backup_only(common):
         for key in _list_non_default_keys(entry, [*_ENTRY_FILE_SETTINGS, "destinations"]):
             yield key, _NEEDS_DEPLOY
-    yield from _find_ineffective_key_renewal(entry, common, pull=pull)
+    yield from _find_ineffective_key_renewal(entry, common)
     if not common.cmd_enabled:
         for key in _list_non_default_keys(entry, ["post_cmd_run", "rollback"]):
             yield key, _NEEDS_COMMANDS
@@ -157,12 +152,10 @@ def _find_ineffective_certificate_settings(
     yield from _find_ineffective_keystore_settings(entry)
 
 
-def _find_ineffective_key_renewal(
-    entry: ConfiguredCertificate, common: CommonSection, *, pull: bool
-) -> Iterator[_KeyWarning]:
-    if entry.key_renewal is KeyRenewal.RENEW and pull:
+def _find_ineffective_key_renewal(entry: ConfiguredCertificate, common: CommonSection) -> Iterator[_KeyWarning]:
+    if entry.key_renewal is KeyRenewal.RENEW and entry.install:
         remedy = "the server generates a new key at each renewal unless the certificate has 'reuse_key'"
-        yield "key_renewal", f"{_NO_EFFECT_IN_PULL_MODE}, which never generates keys: {remedy}. Remove this setting"
+        yield "key_renewal", f"{_NO_EFFECT_IN_PULL_MODE} or 'install': {remedy}. Remove this setting"
     if entry.key_renewal is KeyRenewal.RENEW and common.certificate_keyfile_no_generate:
         yield "key_renewal", "has no effect: to get new keys, remove 'certificate_keyfile_no_generate' from 'common'"
 

@@ -15,6 +15,7 @@ import shlex
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import Any, TypeVar
@@ -31,10 +32,12 @@ from acme_manager.agent.config.ineffective import find_ineffective_settings
 from acme_manager.agent.config.model import (
     MODE_SETTINGS,
     OWNERSHIP_SETTINGS,
+    REQUEST_SETTINGS,
     AgentConfig,
     CommonSection,
     ConfiguredCertificate,
     Destination,
+    InstallEntry,
     parse_unquoted_file_mode,
 )
 from acme_manager.agent.config.open_keys import warn_about_world_readable_keys
@@ -120,7 +123,7 @@ def load_agent_config(
 ) -> LoadedAgentConfig:
     """Load and validate the configuration file. Raises ConfigInvalid with all errors.
 
-    With `pull`, the file must be sufficient for pull-only mode. `secret_files` are further files that cause a warning
+    With `pull`, all entries only install their certificates. `secret_files` are further files that cause a warning
     if other users can read them.
     """
     reader = _AgentConfigReader(read_yaml_document(path, "client.config-path"))
@@ -141,6 +144,8 @@ def load_agent_config(
         )
         if pull and common.certificate_dir is None and not common.certificate_deploy:
             reader.add_error(("common", "certificate_dir"), "is missing: '-client.pull-only' installs the files there")
+        elif common.certificate_dir is None and any(certificate.install for certificate in certificates):
+            reader.add_error(("common", "certificate_dir"), "is missing: 'install' entries write their files there")
         _collect_config_warnings(reader, path, common, certificates)
         if not reader.errors:
             reader.errors += reader.add_file_positions(
@@ -148,13 +153,11 @@ def load_agent_config(
             )
     if reader.errors or common is None:
         raise ConfigInvalid(str(path), reader.errors)
-    reader.strict_warnings += reader.add_file_positions(
-        find_destination_conflicts(certificates, destinations, pull=pull)
-    )
     config = AgentConfig(common=common, certificates=tuple(certificates), vault=vault, destinations=destinations)
-    reader.warnings += reader.add_file_positions(
-        find_ineffective_settings(config, top_level.get("common") or {}, pull=pull)
-    )
+    if pull:
+        config = config.as_pull_only()
+    reader.strict_warnings += reader.add_file_positions(find_destination_conflicts(config.certificates, destinations))
+    reader.warnings += reader.add_file_positions(find_ineffective_settings(config, top_level.get("common") or {}))
     reader.warnings += reader.add_file_positions(warn_about_world_readable_keys(common))
     permission_warnings = find_world_readable_secret_files(
         [*([path] if has_secrets(reader.document.content) else []), *secret_files]
@@ -243,10 +246,12 @@ def _read_certificate_sections(
     reader: _AgentConfigReader, raw: Any, common: CommonSection
 ) -> list[ConfiguredCertificate]:
     certificates: dict[str, ConfiguredCertificate] = {}
-    for steps, certificate in reader.read_section_list("certificate", raw, ConfiguredCertificate):
+    for steps, certificate in reader.read_section_list("certificate", raw, reader.read_certificate_entry):
         for key, message in _validate_certificate_settings(certificate, common):
             reader.add_error((*steps, key) if key else steps, message)
-        if certificate.identity in certificates:  # the message starts like the Go original's
+        if certificate.install in certificates:
+            reader.add_error(steps, f"another entry already lists '{certificate.install}': remove one of the entries")
+        elif certificate.identity in certificates:  # the message starts like the Go original's
             duplicate = (
                 f"name '{certificate.name}'"
                 if certificate.name
@@ -261,7 +266,9 @@ def _read_certificate_sections(
 
 def _read_destination_sections(reader: _AgentConfigReader, raw: Any) -> dict[str, Destination]:
     destinations: dict[str, Destination] = {}
-    for steps, destination in reader.read_section_list("destinations", raw, Destination):
+    for steps, destination in reader.read_section_list(
+        "destinations", raw, partial(reader.read_section, section_class=Destination)
+    ):
         if destination.name in destinations:
             reader.add_error((*steps, "name"), "is already the name of another destination: choose a unique name")
         destinations[destination.name] = destination
@@ -397,13 +404,32 @@ class _AgentConfigReader(ParseContext):
             self.errors += self.unknown_keys[unknown_keys_before:]  # the missing key may be present, but misspelt
         return value if len(self.errors) == errors_before else None
 
-    def read_section_list(self, key: str, raw: Any, section: type[T]) -> Iterator[tuple[KeyPath, T]]:
+    def read_certificate_entry(self, steps: KeyPath, raw: Any) -> ConfiguredCertificate | None:
+        """Read a request or an `install` entry; None if it has errors."""
+        if not (isinstance(raw, dict) and "install" in raw):
+            return self.read_section(steps, raw, ConfiguredCertificate)
+        for key in sorted(REQUEST_SETTINGS & raw.keys()):
+            self.add_error(
+                (*steps, key),
+                "can't be used with 'install', because the server manages the certificate: remove this setting, and "
+                "edit the certificate on the server",
+            )
+        if not raw["install"]:
+            self.add_error((*steps, "install"), "must be the name of a certificate on the server")
+            return None
+        settings = {key: value for key, value in raw.items() if key not in REQUEST_SETTINGS}
+        entry = self.read_section(steps, settings, InstallEntry)
+        return None if entry is None else attrs.evolve(entry, sets_bundle=raw.get("bundle") is not None)
+
+    def read_section_list(
+        self, key: str, raw: Any, read: Callable[[KeyPath, Any], T | None]
+    ) -> Iterator[tuple[KeyPath, T]]:
         """Read a list of sections, and yield those without errors."""
         if not isinstance(raw, list | None):
             self.add_error((key,), f"must be a list, not {readers.describe_value_type(raw)}")
             return
         for index, raw_section in enumerate(raw or ()):
-            value = self.read_section((key, index), raw_section, section)
+            value = read((key, index), raw_section)
             if value is not None:
                 yield (key, index), value
 
@@ -490,16 +516,16 @@ def find_strict_warnings(
 
 
 def find_destination_conflicts(
-    certificates: Sequence[ConfiguredCertificate], destinations: Mapping[str, Destination], *, pull: bool
+    certificates: Sequence[ConfiguredCertificate], destinations: Mapping[str, Destination]
 ) -> Iterator[SettingError]:
     """Yield warnings about key types that a destination rejects, and certificates that overwrite each other.
 
-    With `pull`, key types are not checked, because only the server knows them.
+    The key types of `install` entries are not checked, because only the server knows them.
     """
     slot_owners: dict[tuple[str, ...], str] = {}
     for index, certificate in enumerate(certificates):
         for name in certificate.destinations:
-            if not pull:
+            if not certificate.install:
                 reason = describe_unsupported_key_type(destinations[name], certificate.key_type or DEFAULT_KEY_TYPE)
                 if reason:
                     yield ("certificate", index, "key_type"), reason
@@ -555,7 +581,7 @@ def find_local_config_warnings(
     mode_mismatches = set()
     # Only owner, group and issuer folder matter for folder access, so check the first certificate of each combination.
     representatives = {
-        (entry.owner, entry.group, "" if entry.name else entry.issuer): entry for entry in reversed(certificates)
+        (entry.owner, entry.group, entry.identity.rpartition("/")[0]): entry for entry in reversed(certificates)
     }
     for certificate in representatives.values():
         paths = get_certificate_paths(common, certificate.identity)

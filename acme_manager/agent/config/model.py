@@ -43,6 +43,7 @@ from acme_manager.tls_probe.target import parse_probe_target
 
 FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
 MODE_SETTINGS = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")
+REQUEST_SETTINGS = frozenset({*AGENT_SETTINGS, "device_key"} - {"bundle"})  # not allowed with `install`
 OWNERSHIP_SETTINGS = ("owner", "group")
 _INVALID_MODE_MESSAGE = "must be an octal mode with three digits, like 0600 or 640"
 _MODES_WRITTEN_AS_DECIMAL = {
@@ -56,9 +57,11 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
     """A certificate in the server's list.
 
     `new_key_wanted` is True if a bulk operation replaces the key, so the agent must generate a new one.
+    `granted_as` is the identity under which the token was granted the certificate, if the identity has changed since.
     """
 
     new_key_wanted: bool = False
+    granted_as: str = ""
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> ListedCertificate:
@@ -66,7 +69,7 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
         certificate = certificate_from_json(document)
         renewal = document.get("renewal")
         needs_new_key = isinstance(renewal, Mapping) and renewal.get("new_key_wanted") is True
-        return cls(**asdict(certificate), new_key_wanted=needs_new_key)
+        return cls(**asdict(certificate), new_key_wanted=needs_new_key, granted_as=document.get("granted_as") or "")
 
 
 class CertificateFileFormat(enum.StrEnum):
@@ -99,6 +102,8 @@ class ConfiguredCertificate(CertificateParams):
 
     domain: Annotated[str, _parse_domain]
     issuer: Annotated[str, _parse_path_safe_name]
+    # The certificate that the host only installs; empty: the entry requests a certificate.
+    install: Annotated[str, _parse_certificate_reference] = ""
     formats: Annotated[tuple[CertificateFileFormat, ...], _parse_file_formats] = ()
     format_password: str = attrs.field(default="", repr=False)  # for PKCS#12 and JKS
     format_alias: str = ""  # the entry's name in PKCS#12 and JKS; empty: the domain
@@ -118,13 +123,35 @@ class ConfiguredCertificate(CertificateParams):
 
     @property
     def identity(self) -> str:
-        """The server's identity without the owner: the name, or issuer and domain."""
-        return self.name or f"{self.issuer}/{self.domain}"
+        """The name of the entry and its files: the value of `install`, the name, or issuer and domain."""
+        return self.install or self.name or f"{self.issuer}/{self.domain}"
+
+    @property
+    def file_bundle(self) -> bool | None:
+        """Whether the certificate file includes the chain; None: as on the server.
+
+        `bundle: false` in a pull-only agent's request has never removed a chain, on which services may depend.
+        """
+        return True if self.install and self.bundle else None
 
     @property
     def alias(self) -> str:
         """The entry's name in PKCS#12 and JKS."""
         return self.format_alias or self.domain
+
+
+@attrs.frozen(kw_only=True)
+class InstallEntry(ConfiguredCertificate):
+    """An entry that is written with `install`. Each run fills in the issuer and names; see `agent.matching`."""
+
+    domain: str = ""
+    issuer: str = ""
+    sets_bundle: bool = False
+
+    @property
+    def file_bundle(self) -> bool | None:
+        """Whether the certificate file includes the chain; None: as on the server."""
+        return self.bundle if self.sets_bundle else None
 
 
 @attrs.frozen(kw_only=True)
@@ -201,6 +228,27 @@ class AgentConfig:
     certificates: tuple[ConfiguredCertificate, ...] = ()
     vault: VaultConfig | None = None
     destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # by name
+    installs_all: bool = False  # also install the readable certificates that have no entry
+
+    def as_pull_only(self) -> AgentConfig:
+        """Apply `-client.pull-only`: the host installs every entry, and everything else that its token can read."""
+        entries = tuple(attrs.evolve(entry, install=entry.identity) for entry in self.certificates)
+        return attrs.evolve(self, certificates=entries, installs_all=True)
+
+    def only_installs(self, identity: str) -> bool:
+        """Return whether the host installs this certificate as the server has it, and never changes it there."""
+        entry = self.certificates_by_identity.get(identity)
+        return bool(entry.install) if entry else self.installs_all
+
+    @property
+    def installs_any(self) -> bool:
+        """Whether the host installs any certificate that it does not request."""
+        return self.installs_all or any(entry.install for entry in self.certificates)
+
+    @property
+    def requests_nothing(self) -> bool:
+        """Whether the host installs certificates, but requests none."""
+        return self.installs_any and all(entry.install for entry in self.certificates)
 
     @cached_property
     def certificates_by_identity(self) -> Mapping[str, ConfiguredCertificate]:
@@ -241,6 +289,14 @@ def _parse_path_safe_name(value: Any) -> str:
     if re.search(r"[/\\\x00-\x1f]", readers.read_nonempty_string(value)) or ".." in value or value == ".":
         raise ValueError("must be a name without slashes or '..': it is part of file names")
     return str(value)
+
+
+def _parse_certificate_reference(value: Any) -> str:
+    """Read a certificate's name, domain or `issuer/domain`, which becomes part of paths."""
+    try:
+        return "/".join(map(_parse_path_safe_name, readers.read_nonempty_string(value).split("/", 1)))
+    except ValueError:
+        raise ValueError("must be a certificate's name, or 'issuer/domain', without the owner") from None
 
 
 def _make_reader_from_api_parser(parse: Any) -> readers.Reader:
@@ -332,6 +388,7 @@ register_section(
     },
     hidden_fields=attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent creates its own CSRs
 )
+register_section(InstallEntry, hidden_fields=attrs.fields_dict(CertificateParams).keys() - {"bundle"} | {"sets_bundle"})
 register_required_keys(
     {
         "domain": "the main domain name of the certificate",

@@ -99,6 +99,7 @@ def build_destination_reports(
         delivered_fingerprint = status.delivery.has
         probe_result = status.probe_result
         server_certificate = server.get(configured.identity)
+        name_source = server_certificate if server_certificate and configured.install else configured
         served = None
         if status.error or (probe_result is not None and not probe_result.unverified):
             probe_result = probe_result or TlsProbeResult(ok=False)
@@ -111,9 +112,9 @@ def build_destination_reports(
             served = convert_probe_result_for_report(probe_result, reason, status.at)
         certificates_by_destination.setdefault(status.destination.name, []).append(
             host_report.InstalledCertificate(
-                issuer=configured.issuer,
-                domain=configured.domain,
-                name=configured.name,
+                issuer=name_source.issuer,
+                domain=name_source.domain,
+                name=name_source.name,
                 fingerprint=delivered_fingerprint,
                 serial=server_certificate.serial
                 if server_certificate is not None and server_certificate.fingerprint == delivered_fingerprint

@@ -22,6 +22,7 @@ from acme_manager.agent.config.model import (
     get_certificate_names,
 )
 from acme_manager.agent.files import install as installer
+from acme_manager.agent.files.bundling import convert_bundle, read_original_text, store_original_text
 from acme_manager.agent.files.folders import find_folder_mode_mismatches, write_text_atomically
 from acme_manager.agent.files.formats import (
     FORMATS_WITH_PRIVATE_KEY,
@@ -92,11 +93,13 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         return get_certificate_paths(self.common, self.identity)
 
     def read_installed(self) -> PemBundle:
-        """Return the installed certificate, chain and key. A missing part is empty."""
+        """Return the installed certificate as the server sent it, the chain and the key. A missing part is empty."""
         read_text = self._read_file_text
         paths = self.paths
         return PemBundle(
-            certificate=read_text(paths.certificate), chain=read_text(paths.chain), key=read_text(paths.key)
+            certificate=read_original_text(paths, read_text(paths.certificate)),
+            chain=read_text(paths.chain),
+            key=read_text(paths.key),
         )
 
     def read_all_private_keys(self) -> list[str]:
@@ -163,13 +166,15 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             parts = attrs.evolve(parts, key=convert_key_format(parts.key, target_key_format))
         certificate_mode = common.certificate_file_perm
         key_mode = common.certificate_keyfile_perm
+        converted = convert_bundle(parts, bundle=configured.file_bundle)
         files = [
             FileToInstall(public_path=paths.key, content=parts.key.encode(), mode=key_mode),
-            FileToInstall(public_path=paths.certificate, content=parts.certificate.encode(), mode=certificate_mode),
+            FileToInstall(public_path=paths.certificate, content=converted.certificate.encode(), mode=certificate_mode),
         ]
         # A bundle has the chain after the leaf.
-        if (parts.chain and not bundle) or _is_referenced_by_service_config(paths, paths.chain):
-            chain = (parts.chain or self._read_file_text(paths.chain)).encode()
+        needs_chain_file = not bundle or configured.file_bundle is False
+        if (converted.chain and needs_chain_file) or _is_referenced_by_service_config(paths, paths.chain):
+            chain = (converted.chain or self._read_file_text(paths.chain)).encode()
             files.append(FileToInstall(public_path=paths.chain, content=chain, mode=certificate_mode))
         try:
             for file_format, public_path in paths.formats.items():
@@ -195,6 +200,7 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                 return ()
             key_id = compute_key_id(parts.key)
             _record_key_origin(paths, key_id, agent_key)
+            store_original_text(paths, converted.certificate, parts.certificate)
         installer.install_certificate_files(paths, files, self._ownership, folder_mode=common.certificate_dir_perm)
         sync_permissions_of_stored_versions(paths)
         with lock_certificate_folder(paths, folder_mode=common.certificate_dir_perm):
@@ -230,7 +236,9 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         return (
             ""
             if number is None
-            else read_text_or_empty(self.paths.versions / str(number) / self.paths.certificate.name)
+            else read_original_text(
+                self.paths, read_text_or_empty(self.paths.versions / str(number) / self.paths.certificate.name)
+            )
         )
 
     @property
@@ -318,7 +326,12 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
     )
     if key is FileState.MISSING and has_pending_key:
         key = FileState.PRESENT  # the key of an interrupted order
-    installed_fingerprint = hash_pem_text(certificate_text) if certificate is FileState.PRESENT else ""
+    original = PemBundle(certificate=read_original_text(paths, certificate_text), chain=chain_text)
+    drift = next(_describe_config_drift(common, paths, subject.configured, certificate_text), "")
+    file_bundle = subject.configured.file_bundle if subject.configured else None
+    if convert_bundle(original, bundle=file_bundle).certificate != certificate_text:
+        drift = f"{paths.certificate.name} does not match the 'bundle' setting"
+    installed_fingerprint = hash_pem_text(original.certificate) if certificate is FileState.PRESENT else ""
     if chain is FileState.MISSING and _was_issued_without_chain(common, paths, subject.entry, installed_fingerprint):
         chain = FileState.PRESENT
     reusable_key = read_reusable_key(paths) if key is FileState.MISSING else ""
@@ -357,7 +370,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
             or _belongs_to_installed_version(paths, path)
             or belongs_to_other_certificate(paths, path)
         ),
-        permission_problem=next(_describe_config_drift(common, paths, subject.configured, certificate_text), ""),
+        permission_problem=drift,
         read_error="; ".join(errors),
     )
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.agent.files.bundling import read_original_text
 from acme_manager.agent.files.formats import key_matches_certificate
 from acme_manager.agent.files.install import (
     activate_version,
@@ -87,7 +88,9 @@ def _list_possibly_installed_versions(
 ) -> list[int]:
     """Return the versions with an expected certificate, then the newest version. Other versions may be revoked."""
     fingerprints = {
-        number: hash_pem_text(read_text_or_empty(paths.versions / str(number) / paths.certificate.name))
+        number: hash_pem_text(
+            read_original_text(paths, read_text_or_empty(paths.versions / str(number) / paths.certificate.name))
+        )
         for number in numbers
     }
     expected = [

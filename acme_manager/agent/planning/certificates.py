@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
@@ -10,6 +9,7 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import (
     CommonSection,
     ConfiguredCertificate,
+    InstallEntry,
     KeyRenewal,
     ListedCertificate,
     get_certificate_names,
@@ -37,41 +37,42 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
-_NOT_ON_SERVER_REASON = (
-    "the certificate is not on the server, or this token has no access to it, and a pull-only agent requests no "
-    "certificates. Request the certificate on the server, and run its install command on this host. "
-    "`acme-manager-client list` shows the certificates that this host may fetch"
+_GRANT_ADVICE = (
+    "Compare the entry with `acme-manager-client list`, which shows the certificates that this host can read. To "
+    "grant access, run `acme-manager token update TOKEN_ID --install CERTIFICATE_ID`, with one --install for each "
+    "certificate that this host installs"
 )
 
 
-def plan_pull_only_steps(plan_input: PlanInput, server: Mapping[str, Certificate]) -> list[PlannedStep]:
-    """Return the steps of pull-only mode: install the server's certificates, and change nothing else.
+def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
+    """Return the step for a certificate that this host only installs, which changes nothing on the server.
 
-    Certificates of ACME clients and devices are left out, because their keys never leave the client or device.
+    Certificates of ACME clients and devices get no files, because their keys never leave the client or device.
     """
-    steps = []
-    for subject in map(
-        plan_input.for_certificate, dict.fromkeys([*server, *plan_input.config.certificates_by_identity])
-    ):
-        configured = subject.configured
-        server_certificate = subject.server_certificate
-        if (server_certificate and server_certificate.acme_account) or (configured and configured.device_key):
-            continue
-        if server_certificate is None:
-            reason = (
-                f"{NO_LONGER_ON_SERVER_REASON}. The installed files are no longer renewed; "
-                f"{format_delete_advice(subject.identity)}"
-            )
-            steps.append(
-                subject.make_blocked_step(reason) if subject.entry else subject.make_keep_step(_NOT_ON_SERVER_REASON)
-            )
-            continue
-        step = plan_file_update(subject, server_certificate, backup_enabled=True)
-        ignored = _describe_settings_ignored_in_pull_mode(configured, server_certificate) if configured else ""
-        if ignored and step.action is StepAction.KEEP and not step.blocked:
-            step = replace(step, reason=f"{step.reason}, {ignored}")
-        steps.append(step)
-    return steps
+    configured = subject.configured
+    server_certificate = subject.server_certificate
+    is_install_entry = isinstance(configured, InstallEntry)
+    if configured and configured.device_key:
+        return None
+    if server_certificate is None and subject.entry:
+        return subject.make_blocked_step(
+            f"{NO_LONGER_ON_SERVER_REASON}. The installed files are no longer renewed. {_GRANT_ADVICE}; "
+            f"{format_delete_advice(subject.identity)}"
+        )
+    if server_certificate is None:
+        return subject.make_keep_step(
+            "the certificate is not on the server, this token can't read it, or several certificates have that "
+            f"domain. {_GRANT_ADVICE}",
+            blocked=is_install_entry,
+        )
+    if server_certificate.acme_account:
+        reason = "only the ACME client that ordered the certificate has its key: install another certificate"
+        return subject.make_blocked_step(reason) if is_install_entry else None
+    step = plan_file_update(subject, server_certificate, backup_enabled=True)
+    ignored = _describe_settings_ignored_in_pull_mode(configured, server_certificate) if configured else ""
+    if ignored and step.action is StepAction.KEEP and not step.blocked:
+        return replace(step, reason=f"{step.reason}, {ignored}")
+    return step
 
 
 def _describe_settings_ignored_in_pull_mode(configured: ConfiguredCertificate, server_certificate: Certificate) -> str:
@@ -85,7 +86,7 @@ def _describe_settings_ignored_in_pull_mode(configured: ConfiguredCertificate, s
         for field in find_differing_fields(CommonSection(), configured, server_certificate)
         if getattr(configured, field)
     ]
-    ignored = [field for field in different if field not in {"domain", "san"}]
+    ignored = [field for field in different if field not in {"domain", "san", "issuer", "name", "bundle"}]
     if ignored:
         return (
             f"but {format_truncated_name_list(ignored)} in the configuration is ignored with -client.pull-only: edit "
@@ -311,7 +312,8 @@ def plan_file_update(
         return subject.make_step(
             StepAction.FETCH, "the certificate file is missing" if missing else _OTHER_VERSION_REASON
         )
-    if disk.chain is FileState.MISSING and not server_certificate.bundle:
+    is_unbundled_here = subject.configured is not None and subject.configured.file_bundle is False
+    if disk.chain is FileState.MISSING and (is_unbundled_here or not server_certificate.bundle):
         return subject.make_step(StepAction.FETCH, "the chain file is missing")
     if disk.has_outdated_chain:
         return subject.make_step(StepAction.FETCH, "the server has a renewed CA certificate")

@@ -7,7 +7,7 @@ by mistake, it is kept until an administrator decides.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -33,8 +33,18 @@ NO_LONGER_ON_SERVER_REASON = (
 _MAX_EXTRA_DELETION_DELAY_SECONDS = 30 * 86400.0  # `delay_before_delete` may have been longer before
 
 
-def plan_unconfigured_certificates(plan_input: PlanInput, server: Mapping[str, Certificate]) -> list[PlannedStep]:
-    """Return the steps for certificates that are on the server or in the state file, but not in the configuration."""
+def plan_unconfigured_certificates(plan_input: PlanInput, read_only: Collection[str]) -> list[PlannedStep]:
+    """Return the steps for certificates that are on the server or in the state file, but not in the configuration.
+
+    The certificates in `read_only`, and those of removed `install` entries, can only lose their files on this host.
+    """
+    protected = {*read_only, *(identity for identity, entry in plan_input.record.items() if entry.from_install_entry)}
+    server = {
+        identity: certificate
+        for identity, certificate in plan_input.listed_certificates.items()
+        if identity not in protected
+    }
+    plan_input = replace(plan_input, server=server)
     configured = plan_input.config.certificates_by_identity
     moved_configs = (
         other_config for other_config in plan_input.other_configs if other_config.state is OtherConfigStatus.MOVED
@@ -43,7 +53,9 @@ def plan_unconfigured_certificates(plan_input: PlanInput, server: Mapping[str, C
     owned_entries = {
         identity: entry
         for identity, entry in plan_input.record.items()
-        if entry.ours and identity not in moved_identities
+        if (entry.ours or entry.from_install_entry)
+        and identity not in moved_identities
+        and not plan_input.config.only_installs(identity)
     }
     steps = [
         plan_input.for_certificate(identity).make_keep_step(
@@ -100,6 +112,8 @@ def _plan_deletion(plan_input: PlanInput, subject: CertificatePlanInput, entry: 
     )
     if doubt:
         return replace(_make_held_deletion_step(plan_input, subject, doubt), replaced_by=replacement)
+    if entry.from_install_entry:
+        return subject.make_step(StepAction.REMOVE, UNCONFIGURED_REASON, final=True)
     if subject.server_certificate is None:
         return subject.make_step(StepAction.REMOVE, f"{UNCONFIGURED_REASON}, and not on the server either", final=True)
     delete_at = max(plan_input.clock_readings) + plan_input.config.common.delay_before_delete

@@ -178,7 +178,6 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     other_configs: Sequence[OtherAgentConfig] = ()
     stale_mount_reasons: Mapping[str, str] = {}  # by identity: why a container still has an earlier version
     order_now: str = ""  # the identity of an imported certificate to order before its renewal date
-    pull_only: bool = False  # install the server's certificates, and change nothing else
     cleanup: bool = False  # also remove unused files
     forced: bool = False  # also retry versions that were rolled back
     backup_enabled: bool = False
@@ -193,6 +192,17 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
             return (self.unix_now, self.server_now)
         return (self.unix_now,)
 
+    @property
+    def listed_certificates(self) -> Mapping[str, Certificate]:
+        """The server's certificates by identity; none if they could not be fetched."""
+        return {} if isinstance(self.server, FailedServerQuery) else self.server
+
+    @property
+    def wanted_identities(self) -> Sequence[str]:
+        """The identities of the certificates that this host requests or installs."""
+        installed = filter(self.config.only_installs, self.listed_certificates)
+        return list(dict.fromkeys([*self.config.certificates_by_identity, *installed]))
+
     def find_other_config_listing(self, identity: str) -> OtherAgentConfig | None:
         """Return the other configuration that a certificate belongs to, if there is one."""
         return next((other_config for other_config in self.other_configs if identity in other_config.identities), None)
@@ -202,7 +212,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
         return CertificatePlanInput(
             identity=identity,
             configured=self.config.certificates_by_identity.get(identity),
-            server_certificate=None if isinstance(self.server, FailedServerQuery) else self.server.get(identity),
+            server_certificate=self.listed_certificates.get(identity),
             entry=self.record.get(identity),
             disk=self.disk.get(identity, NO_FILES),
         )

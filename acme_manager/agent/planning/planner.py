@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from itertools import filterfalse
+
 from msgspec.structs import replace
 
+from acme_manager.agent.matching import find_read_only_identities
 from acme_manager.agent.planning.certificates import (
     guard_against_config_mistakes,
     plan_configured_certificate,
     plan_fetch_if_renewed,
     plan_imported_certificate,
-    plan_pull_only_steps,
+    plan_installation,
     plan_restore_if_key_stored,
 )
 from acme_manager.agent.planning.deletions import (
@@ -37,42 +40,49 @@ def plan_steps(plan_input: PlanInput) -> list[PlannedStep]:
     """Return the steps of a run: creations before deletions, `KEEP` where there is nothing to do."""
     steps = [block_if_rolled_back(plan_input, step) for step in draft_steps(plan_input)]
     steps = [block_if_files_in_use(plan_input, block_if_other_host_affected(plan_input, step)) for step in steps]
-    # In pull-only mode, unused files stay until the next cleanup.
+    # Files that were installed without an entry stay until the next cleanup.
     return [
-        step for step in steps if step.action is not StepAction.REMOVE or plan_input.cleanup or not plan_input.pull_only
+        step
+        for step in steps
+        if step.action is not StepAction.REMOVE
+        or plan_input.cleanup
+        or not plan_input.config.only_installs(step.identity)
     ]
 
 
 def draft_steps(plan_input: PlanInput) -> list[PlannedStep]:
     """Return the steps of a run before the checks for other hosts, services and rollbacks."""
     server = plan_input.server
-    configured = plan_input.config.certificates_by_identity
+    config = plan_input.config
+    configured = config.certificates_by_identity
     if isinstance(server, FailedServerQuery):
-        identities = plan_input.disk if plan_input.pull_only else dict.fromkeys([*configured, *plan_input.record])
+        identities = dict.fromkeys(
+            [
+                *filterfalse(config.only_installs, [*configured, *plan_input.record]),
+                *filter(config.only_installs, plan_input.disk),
+            ]
+        )
         reason = f"the server's certificates could not be fetched: {server.reason}"
         return [CertificatePlanInput(identity=identity).make_keep_step(reason) for identity in identities]
-    if plan_input.pull_only:
-        steps = plan_pull_only_steps(plan_input, server)
-    else:
-        steps = []
-        for subject in map(plan_input.for_certificate, configured):
-            drafted = (
-                plan_imported_certificate(plan_input, subject)
-                or plan_restore_if_key_stored(plan_input, subject)
-                or plan_fetch_if_renewed(plan_input, subject)
-                or plan_configured_certificate(plan_input, subject)
-            )
-            steps.append(guard_against_config_mistakes(plan_input, drafted))
-        steps = sorted(
-            [*steps, *plan_unconfigured_certificates(plan_input, server)],
-            key=lambda step: _ACTION_ORDER.index(step.action),
-        )
-    if plan_input.cleanup and (plan_input.pull_only or configured):
+    read_only = find_read_only_identities(config, server)
+    steps = []
+    for subject in map(plan_input.for_certificate, plan_input.wanted_identities):
+        if config.only_installs(subject.identity):
+            step = plan_installation(subject)
+        elif subject.identity in read_only:
+            step = subject.make_blocked_step("an 'install' entry lists the same certificate: remove one of the entries")
+        else:
+            step = _plan_request(plan_input, subject)
+        if step:
+            steps.append(step)
+    steps += plan_unconfigured_certificates(plan_input, read_only)
+    steps.sort(key=lambda step: _ACTION_ORDER.index(step.action))
+    if plan_input.cleanup and (configured or config.installs_any):
         steps += plan_unused_file_removals(plan_input, server, steps)
-    elif plan_input.pull_only:  # files of certificates that the server no longer has: warn if they are still in use
+    else:  # files of certificates that the server no longer has: warn if they are still in use
         orphaned = (
             identity
-            for identity in plan_input.record
+            for identity in filter(config.only_installs, plan_input.record)
             if not (identity in configured or identity in server or plan_input.find_other_config_listing(identity))
         )
         steps += [
@@ -80,6 +90,16 @@ def draft_steps(plan_input: PlanInput) -> list[PlannedStep]:
             for identity in orphaned
         ]
     return [_retry_failed_backup(plan_input, step) for step in steps]
+
+
+def _plan_request(plan_input: PlanInput, subject: CertificatePlanInput) -> PlannedStep:
+    drafted = (
+        plan_imported_certificate(plan_input, subject)
+        or plan_restore_if_key_stored(plan_input, subject)
+        or plan_fetch_if_renewed(plan_input, subject)
+        or plan_configured_certificate(plan_input, subject)
+    )
+    return guard_against_config_mistakes(plan_input, drafted)
 
 
 def _retry_failed_backup(plan_input: PlanInput, step: PlannedStep) -> PlannedStep:
@@ -90,6 +110,7 @@ def _retry_failed_backup(plan_input: PlanInput, step: PlannedStep) -> PlannedSte
         plan_input.backup_enabled
         and up_to_date
         and step.configured
+        and not step.configured.install
         and step.server_certificate
         and entry
         and entry.unsaved

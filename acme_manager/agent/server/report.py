@@ -53,13 +53,12 @@ def build_host_report(
     probed_at: float,
     *,
     addresses: Mapping[str, Sequence[str]] | None = None,
-    pull: bool = False,
 ) -> host_report.AgentHostReport:
     """Build a report from the files on disk and the `probe_results`, by identity. `probed_at` is in Unix seconds.
 
-    If there are more certificates than the server accepts, the last ones by name are left out. In pull mode (`pull`),
-    no certificate is reported as listed, because the host installs the server's certificates whatever its configuration
-    lists. A certificate without a `check` is reported with the first of the `addresses` that verification has found.
+    If there are more certificates than the server accepts, the last ones by name are left out. Only requests are
+    reported as listed. A certificate without a `check` is reported with the first of the `addresses` that
+    verification has found.
     """
     addresses = addresses or {}
     certificates = [
@@ -68,14 +67,29 @@ def build_host_report(
             probe_results.get(identity),
             probed_at,
             addresses.get(identity, ()),
-            pull=pull,
         )
         for identity, disk in sorted(situation.disk.items())
         if disk.fingerprint
     ]
+    certificates = _keep_one_entry_per_certificate(certificates)
     return host_report.AgentHostReport(
         host=host, version=__version__, certificates=tuple(certificates[: host_report.MAX_REPORTED_CERTIFICATES])
     )
+
+
+def _keep_one_entry_per_certificate(
+    entries: Sequence[host_report.InstalledCertificate],
+) -> list[host_report.InstalledCertificate]:
+    """Of several sets of files for one certificate, report a failing set, or else a served or current set."""
+
+    def rank(entry: host_report.InstalledCertificate) -> tuple[bool, ...]:
+        return entry.served is not None and not entry.served.ok, entry.served is not None, bool(entry.serial)
+
+    by_id: dict[str, host_report.InstalledCertificate] = {}
+    for entry in entries:
+        server_id = entry.name or f"{entry.issuer}/{entry.domain}"
+        by_id[server_id] = max(by_id.get(server_id, entry), entry, key=rank)
+    return list(by_id.values())
 
 
 class HostReportSender:
@@ -140,8 +154,6 @@ def _build_certificate_report_entry(
     probe_result: TlsProbeResult | None,
     probed_at: float,
     addresses: Sequence[str],
-    *,
-    pull: bool,
 ) -> host_report.InstalledCertificate:
     configured = state.configured
     server_certificate = state.server_certificate
@@ -149,8 +161,9 @@ def _build_certificate_report_entry(
     fingerprint = state.disk.fingerprint
     if configured is not None and configured.check:
         addresses = configured.check.split()
+    request = None if configured is None or configured.install else configured
     name_source = next(
-        (candidate for candidate in (configured, server_certificate, entry) if candidate is not None),
+        (candidate for candidate in (request, server_certificate, entry, configured) if candidate and candidate.domain),
         CertificateStateEntry(issuer="", domain="", name=state.identity),
     )
     return host_report.InstalledCertificate(
@@ -169,7 +182,7 @@ def _build_certificate_report_entry(
         unseen=sanitize_report_text(probe_result.message)
         if probe_result is not None and probe_result.unverified
         else "",
-        listed=configured is not None and not pull,
+        listed=request is not None,
         extra_names=_join_names_within_limit(state.entry.lost_names) if state.entry else "",
         keep_key=configured is not None and configured.key_renewal is KeyRenewal.KEEP,
     )

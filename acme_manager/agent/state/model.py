@@ -7,6 +7,7 @@ Earlier releases read this file, too, but drop `configurations`, `deliveries`, `
 `doomed`, `issued_at`, `next_issuer`, `lost_names`, `asked` and `failed_requests` when they write it. So each of these
 may be missing at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds
 the part of `deliveries` that those releases know. `targets` may be missing, too, and is then derived from `handovers`.
+So may `san`, `uid` and `from_install_entry`, which the next run records again.
 """
 
 from __future__ import annotations
@@ -49,6 +50,9 @@ class CertificateStateEntry:
     issuer: str
     domain: str
     name: str = ""
+    san: str = ""
+    uid: str = ""  # by which the agent follows a certificate that it only installs; empty: unknown
+    from_install_entry: bool = False  # the files are removed with that entry, and the server's certificate stays
     ours: bool = False  # first requested on this host, so this agent may delete the certificate
     fingerprint: str = ""  # of the last installed version
     issued_at: int = 0  # when that version was issued, in Unix milliseconds by the server's clock; 0: unknown

@@ -47,7 +47,6 @@ class CertificateFetcher:
     installer: CertificateInstaller
     keys: PrivateKeyProvider
     orderer: CertificateOrderer
-    pull_only: bool
 
     async def update_certificate_settings(self, step: PlannedStep) -> None:
         """Change settings that need no order, and install the server's version if that version differs."""
@@ -62,7 +61,7 @@ class CertificateFetcher:
             await self.context.state_file.update_entry(
                 step.identity, asked=digest_configured_settings(self.context.config.common, configured)
             )
-        if not self.installer.installs_files or configured.device_key:
+        if not self.installer.installs_files(step.identity) or configured.device_key:
             return
         parts = await self.installer.read_installed_files(step)
         entry = self.context.state_file.entries.get(step.identity)
@@ -84,12 +83,12 @@ class CertificateFetcher:
             return
         key = await self.keys.find_matching_key(step, stored)
         if key:
-            if step.action is StepAction.FETCH and self.installer.installs_files:
+            if step.action is StepAction.FETCH and self.installer.installs_files(step.identity):
                 await self._fail_if_lost_names_are_missing(step, stored)
                 await self._postpone_if_not_yet_valid(step, stored)
             await self.installer.store_received_certificate(step, stored, key)
             return
-        if self.pull_only or step.configured is None:
+        if self.context.config.only_installs(step.identity) or step.configured is None:
             raise PlannedStepFailed(
                 "the certificate's private key is neither on this host nor in the backup. Copy the key file from the "
                 "host that requested the certificate to the same place in this host's certificate_dir. If this host "
@@ -141,7 +140,7 @@ class CertificateFetcher:
 
     async def _is_server_version_older(self, step: PlannedStep, stored: StoredCertificate) -> bool:
         """Return whether this host has a newer version of the certificate than the server, and the matching key."""
-        if not self.installer.installs_files:
+        if not self.installer.installs_files(step.identity):
             return False
         parts = await self.installer.read_installed_files(step)
         entry = self.context.state_file.entries.get(step.identity)
@@ -157,9 +156,11 @@ class CertificateFetcher:
         """
         entry = self.context.state_file.entries.get(step.identity)
         needs_person = stored.certificate.imported or find_lost_issuer_move(stored.certificate, entry)
-        if needs_person or self.pull_only or step.configured is None:
+        if needs_person or self.context.config.only_installs(step.identity) or step.configured is None:
             installed = await self.installer.read_installed_files(step)
-            if entry and self.pull_only:  # otherwise, the configuration decides the names
+            if entry and self.context.config.only_installs(
+                step.identity
+            ):  # otherwise, the configuration decides the names
                 lost_names = find_missing_names(stored, installed.certificate)
                 await self.context.state_file.update_entry(step.identity, lost_names=lost_names)
             raise PlannedStepFailed(describe_older_server_version(stored, installed.certificate, entry))

@@ -11,7 +11,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.agent.config.model import ConfiguredCertificate, KeyRenewal
+from acme_manager.agent.config.model import ConfiguredCertificate, InstallEntry, KeyRenewal
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.diff import (
     digest_configured_settings,
@@ -39,15 +39,15 @@ class CertificateInstaller:
 
     context: RunContext
     backup: VaultKeyBackup | None
-    pull_only: bool
     nonfatal_errors: list[str]  # failed backups are added
     received_certificates: dict[str, Certificate]  # stored certificates are added, by identity
 
-    @property
-    def installs_files(self) -> bool:
-        """Whether this run writes certificate files on this host."""
-        common = self.context.config.common
-        return common.certificate_dir is not None and (self.pull_only or common.certificate_deploy)
+    def installs_files(self, identity: str) -> bool:
+        """Return whether the agent manages files for this certificate on this host."""
+        config = self.context.config
+        entry = self.context.state_file.entries.get(identity)
+        is_installed = config.only_installs(identity) or (entry is not None and entry.from_install_entry)
+        return config.common.certificate_dir is not None and (is_installed or config.common.certificate_deploy)
 
     async def read_installed_files(self, step: PlannedStep) -> PemBundle:
         """Return the installed certificate, chain and key."""
@@ -56,13 +56,15 @@ class CertificateInstaller:
     async def keep_certificate(self, step: PlannedStep) -> None:
         """Restore a certificate's permissions and state entry. Raises PlannedStepFailed if the step is blocked."""
         # Permissions may have been changed manually.
-        if self.installs_files and step.identity in self.context.state_file.entries:
+        if self.installs_files(step.identity) and step.identity in self.context.state_file.entries:
             await trio.to_thread.run_sync(
                 sync_permissions_of_stored_versions, self.context.certificate_files(step.identity).paths
             )
         if step.blocked:
             raise PlannedStepFailed(step.reason)
-        if step.server_certificate is not None and (step.configured is not None or self.pull_only):
+        if step.server_certificate is not None and (
+            step.configured is not None or self.context.config.only_installs(step.identity)
+        ):
             await self.record_existing_installation(step, step.server_certificate, step.server_certificate.fingerprint)
 
     async def repair_installed_files(self, step: PlannedStep) -> None:
@@ -82,7 +84,7 @@ class CertificateInstaller:
 
     async def remove_local_files(self, step: PlannedStep, *, revoked: bool = False) -> None:
         """Remove a certificate's files and its entry in the state file."""
-        if self.installs_files:
+        if self.installs_files(step.identity):
             entry = self.context.state_file.entries.get(step.identity)
             remove = partial(
                 self.context.certificate_files(step.identity).remove,
@@ -109,7 +111,7 @@ class CertificateInstaller:
         # `destinations` delivers the certificate.
         on_device = step.configured is not None and step.configured.device_key
         backed_up = on_device or await self._back_up_certificate(step, stored, key)
-        if on_device or not self.installs_files:
+        if on_device or not self.installs_files(step.identity):
             await self._write_state_entry(step, metadata, metadata.fingerprint, ())
             if backed_up and self.context.config.common.certificate_dir is not None:
                 pending_key_path = self.context.certificate_files(step.identity).paths.pending_key
@@ -127,9 +129,9 @@ class CertificateInstaller:
 
         The certificate is installed in either case, and backed up by the next run that can.
         """
-        if self.pull_only:
+        if self.context.config.only_installs(step.identity):
             return True
-        if self.backup is None:
+        if self.backup is None or not self.context.config.common.certificate_backup:
             return False
         try:
             await self.backup.save(stored, key)
@@ -194,7 +196,7 @@ class CertificateInstaller:
             list_existing_files = self.context.certificate_files(step.identity).list_existing_files
             files = (
                 await self.change_files_and_queue_hooks(step, list_existing_files)
-                if self.installs_files and not on_device
+                if self.installs_files(step.identity) and not on_device
                 else ()
             )
             await self._write_state_entry(step, metadata, installed_fingerprint, files)
@@ -211,7 +213,12 @@ class CertificateInstaller:
             issuer=metadata.issuer,
             domain=metadata.domain,
             name=metadata.name,
-            ours=not self.pull_only and previous_entry is not None and previous_entry.ours,
+            san=metadata.san,
+            uid=metadata.ref.uid,
+            from_install_entry=isinstance(step.configured, InstallEntry),
+            ours=not self.context.config.only_installs(step.identity)
+            and previous_entry is not None
+            and previous_entry.ours,
             asked=settings_digest,
             doomed="" if previous_entry is None else previous_entry.doomed,
             fingerprint=installed_fingerprint,

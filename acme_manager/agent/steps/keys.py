@@ -44,7 +44,7 @@ class PrivateKeyProvider:
         common = self.context.config.common
         if configured.device_key:
             return ""
-        if self.installer.installs_files:
+        if self.installer.installs_files(step.identity):
             await trio.to_thread.run_sync(
                 partial(
                     self.context.certificate_files(step.identity).check_installable,

@@ -77,7 +77,7 @@ class CertificateOrderer:
         configured = require_configured_certificate(step)
         key = await self.keys.obtain_order_key(step)
         revoke = self.context.config.common.revoke_on_update and not step.revocation_skip_reason
-        if revoke and self.installer.installs_files and step.server_certificate:
+        if revoke and self.installer.installs_files(step.identity) and step.server_certificate:
             installed = (await self.installer.read_installed_files(step)).certificate
             if installed:
                 await self.installer.record_existing_installation(
@@ -110,7 +110,9 @@ class CertificateOrderer:
     async def _fail_if_imported_key_is_lost(self, step: PlannedStep) -> None:
         """Raise PlannedStepFailed if the host has no usable files until a person answers the step's pending CSR."""
         certificate = step.server_certificate
-        needs_key_file = self.installer.installs_files and not require_configured_certificate(step).device_key
+        needs_key_file = (
+            self.installer.installs_files(step.identity) and not require_configured_certificate(step).device_key
+        )
         if not (certificate and certificate.imported and needs_key_file):
             return
         installed = await self.installer.read_installed_files(step)

@@ -234,7 +234,7 @@ async def test_lost_key_of_an_imported_certificate_is_reported_until_the_next_im
 
 
 @pytest.mark.parametrize("new_name", ["a", "z"])
-async def test_service_counts_for_the_old_files_of_a_renamed_certificate(
+async def test_old_and_new_files_of_a_certificate_renamed_without_uid_are_reported_once(
     host: Host, monkeypatch: pytest.MonkeyPatch, new_name: str
 ) -> None:
     host.configure(WWW | {"name": "old"})
@@ -246,7 +246,7 @@ async def test_service_counts_for_the_old_files_of_a_renamed_certificate(
     stored = host.server.stored.pop("old")
     host.server.stored[new_name] = attrs.evolve(stored, certificate=replace(stored.certificate, name=new_name))
     (host.certificates / f"{new_name}.key").write_text(host.text("old.key"))
-    host.configure()
-    await incomplete(host, "deleted or renamed", pull_only=True)
+    host.configure(WWW | {"name": new_name})
+    assert (await host.run(pull_only=True)).exit_code == OK
     served = {entry["name"]: bool(entry.get("served")) for entry in host.server.reports[-1]["certificates"]}
-    assert served == {"old": True, new_name: False}
+    assert served == {new_name: True}

@@ -86,6 +86,8 @@ def situation(
         "previously_configured": frozenset({NAME, *stays}),
         "unix_now": NOW,
     }
+    if more.pop("pull_only", False):
+        facts["config"] = facts["config"].as_pull_only()
     return PlanInput(**facts | more)
 
 

@@ -71,7 +71,8 @@ def test_report_has_installed_and_served_certificates() -> None:
         check="127.0.0.1:443",
         listed=True,
     )
-    (pulled,) = build_host_report("web1", situation(), {}, 0.0, pull=True).certificates
+    pull_only = replace(situation(), config=situation().config.as_pull_only())
+    (pulled,) = build_host_report("web1", pull_only, {}, 0.0).certificates
     assert not pulled.listed
     assert (installed.served.ok, installed.served.serial, installed.served.at) == (False, "09", "2026-11-24T12:00:02Z")
 

@@ -1,0 +1,171 @@
+"""`install` entries: the host follows a certificate that the server manages, and never changes that certificate."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import attrs
+import pytest
+from msgspec.structs import asdict
+
+from acme_manager.agent.config.model import ListedCertificate
+from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
+from acme_manager.agent.matching import certificate_identity
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.errors import ConfigInvalid, InputRejected
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+OWN = {"issuer": "ca", "domain": "own.example.org"}
+REQUEST = {"issuer": "ca", "domain": "www.example.com", "name": "shared"}
+INSTALL = {"install": "shared"}
+
+
+async def issue(host: Host, granted_as: str = "", **fields: Any) -> str:
+    """Issue a certificate with a new key that the server keeps, and return the certificate's PEM text."""
+    key = generate_private_key_pem("ec256")
+    params = {**REQUEST, "uid": "1", **fields}
+    csr = build_base64_csr(key, params["domain"], params.get("san", ""))
+    stored = await host.server.create_certificate({**params, "csr": csr})
+    listed = ListedCertificate(**asdict(stored.certificate), granted_as=granted_as)
+    host.server.stored[certificate_identity(listed)] = attrs.evolve(stored, certificate=listed, private_key=key)
+    host.server.calls.clear()
+    return stored.cert
+
+
+async def run_actions(host: Host, **flags: Any) -> list[str]:
+    result = await host.run(**flags)
+    assert result.exit_code == OK, result.problems
+    return [step_result.step.action for step_result in result.step_results]
+
+
+async def test_agent_has_both_kinds_and_removes_only_the_files_of_an_install_entry(host: Host) -> None:
+    pem = await issue(host)
+    host.configure(OWN, INSTALL, revoke_on_delete=True)
+    await run_actions(host)
+    assert host.text("shared.crt") == pem
+    assert not await host.vault.list("certificates")
+    host.configure(OWN, revoke_on_delete=True)
+    assert await run_actions(host) == ["keep", "remove"]
+    assert not (host.certificates / "shared.crt").exists()
+    assert host.server.calls == ["create"]
+
+
+@pytest.mark.parametrize(
+    ("reference", "away"), [("ca/www.example.com", False), ("ca/www.example.com", True), ("www.example.com", False)]
+)
+async def test_request_that_becomes_an_install_entry_is_never_deleted(host: Host, reference: str, away: bool) -> None:
+    host.configure(OWN, {"issuer": "ca", "domain": "www.example.com", "san": "example.com"})
+    await run_actions(host)
+    key = host.text("ca/www.example.com.key")
+    host.configure(OWN, {"install": reference})
+    host.server.away = away
+    await host.run()
+    host.server.away = False
+    host.configure(OWN)
+    await host.run()
+    await host.run()
+    assert host.server.calls == ["create", "create"]
+    assert key in [path.read_text() for path in host.certificates.rglob("*") if path.is_file()]
+
+
+@pytest.mark.parametrize(("entries", "pull_only"), [([INSTALL], False), ([REQUEST], True), ([], True)])
+async def test_files_follow_the_uid(host: Host, entries: list[dict[str, str]], pull_only: bool) -> None:
+    await issue(host)
+    host.configure(*entries, certificate_deploy=False)
+    await run_actions(host, pull_only=pull_only)
+    host.server.stored.clear()
+    pem = await issue(host, name="renamed", issuer="other", san="shop.example.com")
+    await issue(host, uid="2", domain="stranger.example.com")
+    await run_actions(host, pull_only=pull_only)
+    assert host.text("shared.crt") == pem
+    assert not (host.certificates / "renamed.crt").exists()
+    (reported,) = host.server.reports[-1]["certificates"]
+    assert (reported["name"], reported["issuer"]) == ("renamed", "other")
+
+
+async def test_empty_folder_finds_a_renamed_certificate_by_its_grant(host: Host) -> None:
+    pem = await issue(host, granted_as="shared", name="renamed")
+    host.configure(INSTALL)
+    await run_actions(host)
+    assert host.text("shared.crt") == pem
+
+
+@pytest.mark.parametrize("on_server", [False, True])
+async def test_entry_decides_about_the_chain(host: Host, on_server: bool) -> None:
+    await issue(host, bundle=on_server)
+    for setting in ({}, {"bundle": not on_server}, {}, {"bundle": on_server}):
+        host.configure(INSTALL | setting)
+        await run_actions(host)
+        bundled = setting.get("bundle", on_server)
+        assert host.text("shared.crt").count("BEGIN") == 1 + bundled
+        assert bundled or host.text("shared.ca.crt")
+        assert await run_actions(host) == ["keep"]
+        (reported,) = host.server.reports[-1]["certificates"]
+        assert reported["fingerprint"] == host.server.stored["shared"].certificate.fingerprint
+
+
+@pytest.mark.parametrize("on_server", [False, True])
+async def test_pull_only_request_adds_a_chain_but_never_removes_one(host: Host, on_server: bool) -> None:
+    await issue(host, bundle=on_server)
+    host.configure(REQUEST | {"bundle": not on_server})
+    await run_actions(host, pull_only=True)
+    assert host.text("shared.crt").count("BEGIN") == 2
+
+
+async def test_rolled_back_version_with_an_added_chain_is_not_installed_again(host: Host) -> None:
+    pem = await issue(host)
+    entry = INSTALL | {"bundle": True}
+    host.configure(entry)
+    await run_actions(host)
+    host.configure(entry | {"rollback": True, "post_cmd_run": host.only_with("shared")}, cmd_enabled=True)
+    host.server.renew_by_itself("shared")
+    await host.run()
+    assert "was rolled back" in (await host.run()).problems[0]
+    assert host.text("shared.crt").startswith(pem)
+
+
+@pytest.mark.parametrize("reference", ["unknown", "www.example.com"])
+async def test_unreadable_or_ambiguous_certificate_is_reported_at_once(
+    host: Host, capsys: pytest.CaptureFixture[str], reference: str
+) -> None:
+    await issue(host, name="")
+    await issue(host, name="", issuer="other", uid="2")
+    host.configure({"install": reference})
+    assert await AgentSubcommands(runner=host.runner(json=True)).run("status", ()) == INCOMPLETE
+    (row,) = json.loads(capsys.readouterr().out)
+    assert row["error"] == "not_readable"
+    assert "--install" in (await host.run()).problems[0]
+
+
+async def test_subcommands_leave_the_certificate_on_the_server(host: Host) -> None:
+    await issue(host)
+    host.configure(INSTALL)
+    await run_actions(host)
+    subcommands = AgentSubcommands(runner=host.runner(yes=True))
+    for command in ("renew", "revoke", "delete"):
+        with pytest.raises(InputRejected, match="only installs shared"):
+            await subcommands.run(command, ["shared"])
+    host.configure()
+    assert await subcommands.run("delete", ["shared"]) == OK
+    assert not (host.certificates / "shared.crt").exists()
+    assert not host.server.calls
+
+
+@pytest.mark.parametrize(
+    ("entries", "message"),
+    [
+        ([INSTALL | {"san": "example.com"}], "can't be used with 'install'"),
+        ([{"install": "../shared"}], "must be a certificate's name"),
+        ([{"install": "/shared"}], "must be a certificate's name"),
+        ([{"install": None}], "must be the name"),
+        ([REQUEST, INSTALL], "already lists"),
+    ],
+)
+def test_invalid_install_entry_is_refused(host: Host, entries: list[dict[str, Any]], message: str) -> None:
+    host.configure(*entries)
+    with pytest.raises(ConfigInvalid, match=message):
+        host.runner().load_config()
