@@ -105,6 +105,16 @@ def _describe_token(token: JsonObject) -> str:
     return f"the token {token.get('token_name') or token['id']} of '{token['username']}'"
 
 
+def _require_support_for_installs(client: ApiClient) -> None:
+    """Raise ApiError if the server would ignore `installs`, and so grant all certificates. Its preview is strict."""
+    try:
+        client.post("/impact", {"action": "update", "token_updates": [{"id": "none", "installs": []}]})
+    except ApiError as error:
+        if error.status in {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND}:
+            error.advice = "This server doesn't support --install. Upgrade the server."
+        raise
+
+
 def _encode_duration(duration: str) -> str:
     if not duration.strip():
         raise InvalidInput("--duration is empty", f"Give a lifetime such as 90d, or '{_NEVER}'.")
@@ -190,6 +200,8 @@ def show_token(session: Session, reference: str | None) -> None:
 def create_token(session: Session, /, duration: str, output: str, **settings: Any) -> None:
     """Create an API token, and print its secret once."""
     body = {**omit_unset(settings), "duration": _encode_duration(duration)}
+    if "installs" in body:
+        _require_support_for_installs(session.admin_client)
     _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
 
 
@@ -314,6 +326,7 @@ def update_token(
     other_changes = omit_unset({"renewable_for": renewable_for, "limits_reading": restrict_reading or None})
     rights = {field: {**token, **changes}.get(field) or [] for field in _RIGHTS_FIELDS}
     if "installs" in changes:
+        _require_support_for_installs(client)
         rights["installs"] = changes["installs"]
     impacts = []
     if not changes.keys().isdisjoint(rights):

@@ -17,7 +17,7 @@ from acme_manager.admin_cli.text import format_count
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _NARROWING_KEYS = {
     CERTIFICATE.noun: {"issuer", "domain", "san", "key_type", "reuse_key"},
-    TOKEN.noun: {"scope", "domains", "issuers"},
+    TOKEN.noun: {"scope", "domains", "issuers", "installs"},
     DNS_CREDENTIALS.noun: {"zones", "owners"},
 }
 _UPDATE_FIELDS = {
@@ -113,7 +113,10 @@ def _describe_update(change: Change) -> JsonObject:
         if "reuse_key" in change.changed_keys and not settings.get("reuse_key"):
             update["reuse_key"] = False
         return update
-    return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in _NARROWING_KEYS[change.kind.noun]}}
+    keys = _NARROWING_KEYS[change.kind.noun]
+    if "installs" not in change.changed_keys:  # an older server refuses the field
+        keys = keys - {"installs"}
+    return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in keys}}
 
 
 def _get_object_id(change: Change) -> str:

@@ -181,6 +181,7 @@ TOKEN = Kind(
         ),
         Field("domains", ValueType.LIST, "Patterns of the names that the token may use. Empty: all names."),
         Field("issuers", ValueType.LIST, "Patterns of the issuers that the token may use. Empty: all issuers."),
+        Field("installs", ValueType.LIST, "Certificates that the token can only read. Without domains: nothing else."),
         Field(
             "duration",
             ValueType.TEXT,

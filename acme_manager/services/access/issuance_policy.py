@@ -37,6 +37,7 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.takeover import TakeoverGuard
 from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.identities import Identities
@@ -54,6 +55,7 @@ class CertificateAuthorizer:
 
     deps: NodeDeps
     approvals: Approvals
+    takeover: TakeoverGuard
     open_order_keys: Callable[[], Iterable[str]]
     get_reached_deletion_limit: Callable[[str], int | None]  # by owner
     is_plan: bool = False
@@ -91,6 +93,8 @@ class CertificateAuthorizer:
         reject_installed_certificate(caller, requested.key)
         check_token_restrictions(caller, requested.issuer, requested.identifiers)
         existing = self.deps.state.certificates.get(requested.id.key)
+        if existing and (requested.csr or requested.acme_account) and _certifies_another_key(requested, existing):
+            self.takeover.check_new_key(caller, existing)
         issuer, added = self._find_added_names(requested, existing)
         if added or move_to:
             self._check_teams_readable(requested, move_to or issuer, added)

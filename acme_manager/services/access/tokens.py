@@ -582,7 +582,10 @@ class Tokens:
                 )
         self._owners.check_new_owner_name(params.username, "username", excluded_token_id=old.id if old else "")
         await self.wait_for_field_support(
-            purpose=bool(params.purpose), renewal=validity.renewable is not None, name=bool(params.token_name)
+            purpose=bool(params.purpose),
+            renewal=validity.renewable is not None,
+            name=bool(params.token_name),
+            installs=bool(params.installs) and not (old and old.installs == params.installs),
         )
         if Scope.REPORT in params.scope and not self.cluster_supports_format(formats.DISCOVERY):
             raise Conflict(

@@ -307,6 +307,8 @@ class DeletionService:
             return CertificateJobSpec(id=id, signature=signature, run=work, reason=REVOKE_AND_DELETE_REASON, quiet=True)
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
+        if caller is not None:
+            self.certificates.authorization.takeover.check_deletion(caller, current)
         id = current.id
         return CertificateJobSpec(
             id=id,

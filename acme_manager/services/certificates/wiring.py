@@ -9,6 +9,7 @@ import attrs
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import AcmeManagerError
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.services.access.takeover import TakeoverGuard
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
@@ -81,6 +82,7 @@ def build_certificate_services(
     authorization = CertificateAuthorizer(
         deps=deps,
         approvals=access.approvals,
+        takeover=TakeoverGuard(deps=deps, reports=reports),
         open_order_keys=orders.records.keys,
         get_reached_deletion_limit=deleted_counter.get_reached_limit,
     )

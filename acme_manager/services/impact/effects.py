@@ -112,6 +112,10 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
                     recovery="The agent will request a new certificate while its token is valid.",
                 )
             ),
+            ImpactAction.RENAME: Outage(
+                "The agent follows the rename if it has an 'install' entry. An older agent gets no further version.",
+                recovery="The agent will request a new certificate while its token is valid.",
+            ),
             _REVOKE: attrs.evolve(
                 _REVOKED, recovery="The agent will request a new certificate, with a new key, while its token is valid."
             ),

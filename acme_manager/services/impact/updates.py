@@ -10,18 +10,21 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import get_key_type
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
-from acme_manager.domain.certificates.names import parse_identifier, parse_san_leniently
+from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier, parse_san_leniently
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.versions.model import Candidate, Verdict
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.impact.analysis import ImpactAnalyzer, describe_flaws
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
-from acme_manager.services.impact.model import DependentKind, Impact, ImpactAction
+from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
 from acme_manager.util.concurrency import CooperativeIterator
 
+_UNCOVERED_EDIT_EFFECT = "Its token doesn't allow the new names or issuer, so it gets no further version."
+_LOST_KEY_EFFECT = "The server won't have the new private key, so the host can't download that key."
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
 
 
@@ -58,9 +61,57 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
             "or renewed. TLSA records and key pins that name the old key then stop matching."
         )
     warnings += describe_flaws(verdict)
+    edited = _apply_edit(certificate, names, issuer, csr)
+    cut_off, receiving_hosts = await _split_holders_by_access(analyzer, certificate, edited)
+    cut_off_labels = {dependent.label for dependent in cut_off}
+    if revoke is not None:
+        cut_off = [replace(dependent, outage_at=analyzer.deps.clock.now()) for dependent in cut_off]
+    dependents = [dependent for dependent in dependents if dependent.label not in cut_off_labels] + cut_off
+    warnings += _describe_gained_names(certificate, edited, receiving_hosts)
     return replace(
         analyzer.summarize("certificate", certificate.key, dependents), serial=certificate.serial, warnings=warnings
     )
+
+
+def _apply_edit(certificate: Certificate, names: Sequence[str], issuer: str, csr: str) -> Certificate:
+    """Return a certificate with the edited fields that decide who can install it. Its ID stays the same."""
+    new_names = list(parse_san_leniently(",".join(names)))
+    edited = replace(certificate, san=",".join(new_names))
+    if certificate.name and new_names:
+        edited = replace(edited, domain=new_names[0], san=",".join(new_names[1:]))
+    if certificate.name and issuer and not certificate.imported:
+        edited = replace(edited, issuer=issuer)
+    return replace(edited, quoted_csr=encode_quoted_text(csr)) if csr else edited
+
+
+async def _split_holders_by_access(
+    analyzer: ImpactAnalyzer, certificate: Certificate, edited: Certificate
+) -> tuple[list[Dependent], set[str]]:
+    """Return the holders that can't get an edited certificate, and the names of the hosts that can."""
+    cut_off = []
+    receiving_hosts = set()
+    now = analyzer.deps.clock.now()
+    async for holder in CooperativeIterator(await analyzer.list_holders(certificate)):
+        tokens = filter(None, map(analyzer.deps.state.tokens.get, holder.token_ids))
+        readers = [token for token in tokens if _can_get_renewal(holder, token)]
+        if not readers:
+            continue
+        if not any(token.read_access.covers(edited) for token in readers):
+            cut_off.append(holder.to_dependent(_UNCOVERED_EDIT_EFFECT, holder.get_earliest_expiry(now)))
+        elif holder.kind is DependentKind.HOST and edited.csr and not certificate.csr:
+            cut_off.append(holder.to_dependent(_LOST_KEY_EFFECT, holder.get_earliest_expiry(now)))
+        elif holder.kind is DependentKind.HOST:
+            receiving_hosts.add(holder.name)
+    return cut_off, receiving_hosts
+
+
+def _describe_gained_names(certificate: Certificate, edited: Certificate, hosts: set[str]) -> list[str]:
+    current_names = collect_certificate_names(certificate.domain, certificate.san)
+    gained_names = sorted(collect_certificate_names(edited.domain, edited.san) - current_names)
+    if not (gained_names and hosts):
+        return []
+    names = format_truncated_name_list(gained_names)
+    return [f"These hosts get a key that is also valid for {names}: {format_truncated_name_list(sorted(hosts))}."]
 
 
 async def analyze_issuer_change(analyzer: ImpactAnalyzer, certificate: Certificate, issuer: str) -> Impact:

@@ -66,11 +66,18 @@ async def compute_token_coverage(access: CertificateAccessFilter) -> TokenCovera
 
 
 def restrict_to_chosen_certificates(params: TokenParams, choices: Sequence[str]) -> tuple[TokenParams, tuple[Ref, ...]]:
-    """Return a new token with the patterns of the chosen certificates, and their refs. Raises InvalidRequest."""
+    """Return a new token with the patterns of the chosen certificates, and their refs. Raises InvalidRequest.
+
+    A token with allowed names of its own installs the chosen certificates.
+    """
     if not choices:
         return params, ()
-    if params.domains or params.issuers:
-        raise InvalidRequest("choose either certificates, or allowed names and issuers", "certificates")
+    if params.domains:
+        return attrs.evolve(params, installs=tuple(choices)), ()
+    if params.issuers:
+        raise InvalidRequest(
+            "allowed issuers apply only to allowed names: add names, or remove issuers", "certificates"
+        )
     if Scope.CREATE in params.scope:
         raise InvalidRequest(
             "a token with the scope 'create' needs allowed names instead of certificates", "certificates"

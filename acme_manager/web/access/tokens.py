@@ -38,11 +38,13 @@ from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import TokenParams
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.http_server.endpoint import current_server_endpoint
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
-from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, token_to_params
+from acme_manager.services.access.token_installs import apply_installs
+from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, get_sent_installs, token_to_params
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
@@ -124,10 +126,20 @@ async def _preview_coverage(params: TokenParams, token: Token | None, chosen: Se
         params = normalize_token_params(params)
         validate_pattern_complexity(params.domains, "domains")
         validate_pattern_complexity(params.issuers, "issuers")
+        if params.domains or not chosen:
+            edited = Token(
+                id="",
+                token_hash="",
+                username=owner,
+                scope=(Scope.READ,),
+                domains=params.domains,
+                issuers=params.issuers,
+            )
+            installs = None if token and token.has_copied_patterns else chosen or params.installs
+            edited = apply_installs(current_services().impact.deps, edited, token, installs)
+            return await compute_token_coverage(edited.granted_access)
     except InvalidRequest:
         return None
-    if token and (token.username, token.domains, token.issuers) == (owner, params.domains, params.issuers):
-        return await compute_token_coverage(token.granted_access)  # the token stays bound to its certificates
     keys = tuple(f"{owner}/{choice}" for choice in chosen[:MAX_CHOSEN_CERTIFICATES])
     return await compute_token_coverage(CertificateAccessFilter(owner, params.domains, params.issuers, keys=keys))
 
@@ -170,7 +182,10 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     if not viewer.admin:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
-    require_confirmed_impact(form, await _analyze_token_edit(old_token, params))
+    if params.installs == old_token.installs:
+        submitted_fields -= {"installs"}
+    installs = get_sent_installs(params, submitted_fields, old_token)
+    require_confirmed_impact(form, await _analyze_token_edit(old_token, params, installs))
     token, bearer = await current_services().access.tokens.replace_token(
         params, sent_fields=submitted_fields, expected_version=form["known"], origin=viewer.origin
     )
@@ -180,9 +195,11 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     )
 
 
-async def _analyze_token_edit(token: Token, params: TokenParams) -> Impact:
+async def _analyze_token_edit(token: Token, params: TokenParams, installs: tuple[str, ...] | None) -> Impact:
     """Return the impact of a new secret, or else that of the new rights. Raises InvalidRequest."""
-    update = TokenUpdateParams(id=token.id, scope=params.scope, domains=params.domains, issuers=params.issuers)
+    update = TokenUpdateParams(
+        id=token.id, scope=params.scope, domains=params.domains, issuers=params.issuers, installs=installs
+    )
     impact_of_rights = await analyze_token_update(update)
     if params.keep_secret:
         return impact_of_rights
@@ -340,6 +357,7 @@ def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
         rate_limit_max_requests=form.get_int("rate_limit_max_requests"),
         domains=form.get_words("domains"),
         issuers=_parse_issuers(form),
+        installs=tuple(split_comma_list(form["installs"])),
         keep_secret=viewer.admin and form.is_checked("keep_secret"),  # a team's secrets must expire
     )
 

@@ -72,3 +72,52 @@ async def test_token_that_loses_its_last_binding_can_access_nothing():
         await rename(api, "carol/shared", "alice/shared")
         await update_token(api, transferred, purpose="edited")
         assert await list_granted_ids(api, transferred) == {}
+
+
+async def add_host(api, host, certificate=None, *, listed=False, **settings):
+    """Create a token, and report with it that a host has a certificate, or none."""
+    token = await create_token(api, **settings)
+    installed = []
+    if certificate:
+        fields = {name: certificate[name] for name in (*SHARED, "fingerprint", "serial")}
+        installed.append({**fields, "listed": listed})
+    await send(api, token, "POST", "/certificate/report", {"host": host, "certificates": installed})
+    return token
+
+
+async def test_only_a_person_takes_the_key_from_installing_hosts():
+    async with open_api() as api:
+        certificate = await create_certificate(api, SHARED)
+        await add_host(api, "web1", certificate)
+        web2 = await add_host(api, "web2", certificate)
+        update = {**SHARED, "csr": csr_for("example.com")}
+        for token in (web2, await create_token(api)):
+            assert "web1" in str(await send(api, token, "PUT", "/certificate", update, 403))
+        await send(api, web2, "DELETE", "/certificate/shared", status=403)
+        await send(api, None, "PUT", "/certificate?owner=alice", update)
+
+
+async def test_single_host_and_reinstalled_requester_can_replace_the_key():
+    async with open_api() as api:
+
+        async def replace_key(token, status=None):
+            return await send(api, token, "PUT", "/certificate", {**SHARED, "csr": csr_for("example.com")}, status)
+
+        certificate = await replace_key(await add_host(api, "web1", await create_certificate(api, SHARED)))
+        requester = await add_host(api, "web1", certificate, listed=True)
+        await add_host(api, "web2", certificate, installs=["shared"])
+        await replace_key(await add_host(api, "web3"), 403)
+        await replace_key(requester)
+        await replace_key(await add_host(api, "web1"))
+
+
+async def test_preview_names_hosts_that_lose_the_certificate_or_gain_a_name():
+    async with open_api() as api:
+        certificate = await create_certificate(api, SHARED)
+        await add_host(api, "by-name", certificate, domains=["example.com"])
+        await add_host(api, "bound", certificate, installs=["shared"])
+        update = {"id": "alice/shared", "names": ["example.com", "example.net"]}
+        response = await send(api, None, "POST", "/impact", {"action": "update", "certificate_updates": [update]})
+        [impact] = response["impacts"]
+        assert [dependent["name"] for dependent in impact["dependents"]] == ["by-name"]
+        assert impact["warnings"] == ["These hosts get a key that is also valid for example.net: bound."]
