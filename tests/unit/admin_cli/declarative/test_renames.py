@@ -136,3 +136,16 @@ async def test_renamed_token_keeps_its_secret_and_its_owner():
         assert "a token can't move to another owner" in other_owner.stderr
         await site.apply(template.format("owner: web, name: old"))
         assert "both exist" in (await site.run("diff", text)).stderr
+
+
+async def test_token_installs_a_certificate_through_a_rename():
+    async with open_site() as site:
+        await site.apply(describe("owner: web, name: www"))
+        body = {"username": "web", "token_name": "host", "scope": ["read"]}
+        await site.server.api.client.post("/api/v1/token", json=body, headers=ADMIN)
+        tokens = "tokens: [{owner: web, name: host, scope: [read], installs: [www]}]\n"
+        for keys in ("owner: web, name: www", "owner: web, name: front, moved_from: web/www"):
+            await site.apply(describe(keys) + tokens)
+            assert await site.apply(describe(keys) + tokens) == {}
+        [token] = [token for token in site.services.access.tokens.list_tokens() if token.installs]
+        assert token.certificates == ("web/front",)

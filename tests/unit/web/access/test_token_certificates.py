@@ -15,7 +15,7 @@ async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
         admin = await administrator(api)
         page = await admin.get("token-create?username=alice&scope=read&certificates=www")
         assert '<option value="www">' in page.body
-        for mistake in ({"certificates": "www, ww"}, {"username": "bob"}, {"domains": "*"}, {"scope": "create"}):
+        for mistake in ({"certificates": "www, ww"}, {"username": "bob"}, {"scope": "create"}):
             assert list((await admin.submit(page.form("token-create"), **mistake)).wrong()) == ["certificates"]
         await admin.submit(page.form("token-create"))
         (token,) = [token for token in api.world.state.tokens.records() if chosen.key in token.certificates]
@@ -28,3 +28,16 @@ async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
         edit = {"name": "www", "issuer": chosen.issuer, "domain": chosen.domain, "san": "new.example.com"}
         check = await api.client.post("/api/v1/certificate/check?owner=alice", json=edit, headers=ADMIN)
         assert 'of its new names: pipeline"' in await check.get_data(as_text=True)
+
+
+async def test_token_with_names_installs_the_chosen_certificate() -> None:
+    async with open_api() as api:
+        for name in ("www", "shop"):
+            await api.world.certificates.request(ALICE, certificate_params(name=name))
+        admin = await administrator(api)
+        page = await admin.get("token-create?username=alice&scope=read&certificates=www")
+        await admin.submit(page.form("token-create"), domains="web1.example.org")
+        (token,) = [token for token in api.world.state.tokens.records() if token.installs == ("www",)]
+        page = await admin.get(f"token-replace?id={token.id}")
+        await admin.submit(page.form("token-replace"), installs="shop")
+        assert api.world.state.tokens.get(token.id).installs == ("shop",)
