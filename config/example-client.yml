@@ -89,6 +89,9 @@ certificate:
   #   issuer: internal
   #   http_challenge: builtin
 
+  # - install: shared            # only install this certificate, which the server manages
+  #   bundle: true
+
 # destinations:                      # appliances and services that can't run an agent; see docs/deployment/destinations.md
 #   - name: nas
 #     program: ssh

@@ -72,7 +72,7 @@ _NOT_INSTALLED_YET = (
 )
 _PULL_ONLY_ADVICE = (
     "This host only fetches certificates (-client.pull-only): {} the certificate on its page in the web UI, or see "
-    "'Pull-only and full mode' in the agent's manual"
+    "'Install or request a certificate' in the agent's manual"
 )
 
 

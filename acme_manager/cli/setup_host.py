@@ -249,7 +249,7 @@ def _plan_host_setup(
     """Inspect this host's files and plan the changes. Raises AcmeManagerError if a file can't be changed."""
     facts = server.kind if server else NGINX
     paths = places.get_web_server_certificate_paths(facts, enrollment.entry)
-    entry = {**enrollment.entry, **facts.more}
+    entry = {"install": get_entry_file_stem(enrollment.entry), **facts.more}
     initial_config = places.render_config_with_certificate(entry, facts.common)
     if server is None:
         return HostSetupPlan(

@@ -249,6 +249,8 @@ def _add_missing_entry_settings(
 ) -> str:
     """Return the configuration text with the settings and formats of `entry` that the existing entry lacks."""
     for name, value in entry.items():
+        if name == "install":  # an existing entry keeps its kind
+            continue
         if name not in existing_entry:
             config_text = set_yaml_value(config_text, (*entry_path, name), value)
         elif name == "formats":

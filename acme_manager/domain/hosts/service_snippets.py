@@ -100,7 +100,7 @@ def format_config_entry_as_yaml(entry: Mapping[str, Any]) -> str:
 
 def get_entry_file_stem(entry: Mapping[str, Any]) -> str:
     """Return the base name that the agent gives to the files of an entry."""
-    return str(entry.get("name") or f"{entry['issuer']}/{entry['domain']}")
+    return str(entry.get("install") or entry.get("name") or f"{entry['issuer']}/{entry['domain']}")
 
 
 def list_certificate_file_paths(

@@ -203,7 +203,7 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
     assert f"{files['old']} is no longer served for a.test" in output
     assert {name for name, file in files.items() if str(file) in nginx_site.read_text()} == {"ecc", "new"}
     entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
-    assert {entry["name"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
+    assert {entry["install"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
 
 
 @pytest.mark.usefixtures("without_verification")

@@ -63,19 +63,22 @@ def test_agent_service_is_found_in_any_location(tmp_path: Path, units: str) -> N
     assert AgentInstallation(tmp_path).has_systemd_service
 
 
-def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(tmp_path: Path) -> None:
+@pytest.mark.parametrize("entry", [{"domain": "a.test", "issuer": "ca"}, {"install": "ca/a.test"}])
+def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(
+    tmp_path: Path, entry: dict[str, str]
+) -> None:
     places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
-    entry = {"domain": "a.test", "issuer": "ca"}
+    install = {"install": "ca/a.test"}
     first = places.render_config_with_certificate({**entry, **NGINX.more}, {})
     places.config.write_text(first)  # the first setup was interrupted, or only installed files
     reload = {"check": "127.0.0.1:443", "post_cmd_run": "systemctl reload nginx"}
     for more, formats in (NGINX.more, ["fullchain"]), (HAPROXY.more, ["fullchain", "combined"]):
-        places.config.write_text(places.render_config_with_certificate({**entry, **more, **reload}, {}))
+        places.config.write_text(places.render_config_with_certificate({**install, **more, **reload}, {}))
         written = yaml.safe_load(places.config.read_text())
         assert written["certificate"] == [{**entry, "formats": formats, **reload}]
         both = yaml.safe_load(
-            places.render_config_with_certificate({**entry, **more, "post_cmd_run": "systemctl reload haproxy"}, {})
+            places.render_config_with_certificate({**install, **more, "post_cmd_run": "systemctl reload haproxy"}, {})
         )
         assert both == {**written, "common": {**written["common"], "reload": True}}
 
