@@ -224,7 +224,7 @@ def _authenticate_caller() -> Token | None:
         require_api_key(is_dry_run=True)
         return None
     token = require_token()
-    if token.certificates:
+    if token.has_copied_patterns or token.only_installs:
         raise AccessDenied(
             "the token of a host, or for chosen certificates, can't check declarations: use another token"
         )

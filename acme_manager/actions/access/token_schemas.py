@@ -23,6 +23,7 @@ class TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     issuers: list[str] = []
     certificates: list[str] = []
     installs: list[str] = []
+    has_read_only_bindings: bool = False
     limits_reading: bool = False
     purpose: str = ""
     token_name: str = ""
@@ -41,6 +42,7 @@ class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
     - `limits_reading`: true if these patterns also limit which certificates the token can see.
     - `certificates`: the current IDs of the certificates that the token is bound to.
     - `installs`: the bound certificates that the token can only read, by the IDs under which they were granted.
+    - `has_read_only_bindings`: true if the token was given `installs`. Its `domains` then grant further certificates.
     - `token_name`: the name, which is unique among the owner's tokens.
     - `renewal_period`: the `renewable_for` that the token was given.
     - `renewable_until`: until when the token can renew itself.
@@ -60,7 +62,6 @@ def token_to_api_json(token: Token) -> dict[str, Any]:
     record = token_to_json(token)
     record.pop("provenance", None)
     record.pop("bindings", None)
-    record.pop("has_read_only_bindings", None)
     if token.installs:
         record["installs"] = list(token.installs)
     if token.provenance.granted_issuers:

@@ -114,7 +114,8 @@ def _can_describe(kind: Kind, record: JsonObject) -> bool:
     if not kind.has_owner:
         return bool(record["source"] == "storage")  # not in config.yml
     if kind is TOKEN:
-        return bool(record.get("token_name")) and not record.get("certificates")
+        has_declarable_rights = record.get("has_read_only_bindings") and any(map(record.get, ("installs", "domains")))
+        return bool(record.get("token_name") and (has_declarable_rights or not record.get("certificates")))
     if kind is CERTIFICATE:
         return not any(map(record.get, ("csr", "acme_account", "imported"))) and record["owner"] != _SERVER_OWNER
     return True

@@ -84,7 +84,7 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
         "scope": set(token.scope) == set(params.scope),
         "domains": set(token.domains) == set(params.domains),
         "issuers": set(token.issuers) == set(params.issuers),
-        "installs": _has_installs(token, get_sent_installs(params, ALL_TOKEN_FIELDS, token)),
+        "installs": _has_installs(token, params.installs),
         "duration": _is_same_period(token.duration, params.duration),
         "renewable_for": _has_renewal_period(token, params.renewable_for),
         "rate_limit_window": token.rate_limit_window == params.rate_limit_window,
@@ -93,10 +93,8 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
     return [field for field, is_equal in is_equal_by_field.items() if not is_equal]
 
 
-def _has_installs(token: Token, installs: Collection[str] | None) -> bool:
+def _has_installs(token: Token, installs: Collection[str]) -> bool:
     """Return True if `installs` names exactly the token's certificates, by their IDs or their domains."""
-    if installs is None:
-        return True
     spellings = [{id, f"{token.username}/{id}", id.rpartition("/")[2]} for id in token.installs]
     return set(installs) <= set().union(*spellings) and all(names.intersection(installs) for names in spellings)
 

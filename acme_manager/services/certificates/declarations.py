@@ -506,6 +506,8 @@ def _select_declarable_token(namesakes: Sequence[Token]) -> Token | None:
     if len(namesakes) > 1:  # for example, after a restore into storage that had other tokens
         ids = ", ".join(token.id for token in namesakes)
         raise Conflict(f"several tokens have this name ({ids}): rename or revoke all but one of them")
-    if namesakes and namesakes[0].certificates:
+    if namesakes and namesakes[0].only_installs and not namesakes[0].installs:  # in a file, that means all certificates
+        raise Conflict(f"the token {namesakes[0].id} has this name, and no certificate left: revoke that token")
+    if namesakes and namesakes[0].has_copied_patterns:
         raise Conflict(f"the token {namesakes[0].id} has this name, and belongs to a host: choose another name")
     return namesakes[0] if namesakes else None

@@ -149,3 +149,5 @@ async def test_token_installs_a_certificate_through_a_rename():
             assert await site.apply(describe(keys) + tokens) == {}
         [token] = [token for token in site.services.access.tokens.list_tokens() if token.installs]
         assert token.certificates == ("web/front",)
+        result = await site.run("token", None, "update", "host", "--install", "front")
+        assert site.services.access.tokens.get_token(token.id).installs == ("front",), result.stderr

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import (
     ALL_CERTIFICATES,
     CertificateAccessFilter,
@@ -61,7 +62,8 @@ def test_token_named_like_server_owner_cannot_access_server_certificates() -> No
 
 
 def test_host_token_covers_its_certificate_keys_regardless_of_domains() -> None:
-    access = CertificateAccessFilter("alice", ("old.example",), keys=("alice/le/a.example",))
+    binding = CertificateBinding(key=CERTIFICATE.key, uid=CERTIFICATE.ref.uid)
+    access = CertificateAccessFilter("alice", ("old.example",), keys=(binding.key,), bindings=(binding,))
     assert [
         access.covers(certificate) for certificate in (CERTIFICATE, Certificate(owner="alice", domain="old.example"))
     ] == [
