@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 import attrs
 import structlog
 
-from acme_manager.agent.config.model import AgentConfig, InstallEntry, ListedCertificate
+from acme_manager.agent.config.model import AgentConfig, ConfiguredCertificate, InstallEntry, ListedCertificate
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.state.model import CertificateStateEntry, EntriesByIdentity
 from acme_manager.domain.certificates.certificate import Certificate
@@ -105,7 +105,7 @@ def complete_install_entries(
     config: AgentConfig, record: EntriesByIdentity, server: Mapping[str, Certificate]
 ) -> AgentConfig:
     """Return the configuration with the issuer and names of each `install` entry, from the server or the record."""
-    entries = []
+    entries: list[ConfiguredCertificate] = []
     for entry in config.certificates:
         source = server.get(entry.identity) or record.get(entry.identity)
         if source and isinstance(entry, InstallEntry):
