@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import socket
@@ -37,6 +38,7 @@ from scripts.packages.lab.processes import (
     HOST_ADDRESS,
     expect_failure,
     get_lab_folder,
+    make_lab_subfolder,
     require,
     run,
     start_daemon,
@@ -51,6 +53,10 @@ _WEB_HOSTS = [Machine(f"web{number}", f"10.99.0.2{number}", SUITES[number % 2]) 
 _MACHINES = [*_NODES, *_WEB_HOSTS]
 _ONLY_NODES = "--limit=acme_manager_servers"
 _TRAFFIC_DOMAIN = "traffic.web1.example.com"
+_SHARING_HOSTS = _WEB_HOSTS[:3]
+_ONLY_SHARING_HOSTS = "--limit=web1,web2,web3"
+_SHARED_ENTRY = {"install": "wildcard", "post_cmd_run": "systemctl reload nginx"}
+_DNS_PROGRAM_PATH = "/usr/local/bin/lab-dns"
 _ISSUER_SETTINGS = {
     "ca_dir_url": ca.DIRECTORY_URL,
     "ca_bundle": "/etc/acme-manager/pebble.pem",
@@ -107,6 +113,8 @@ def start_machines() -> None:
     (project / "vault-password").write_text(_generate_secret())
     (create_secrets,) = (block.text for block in blocks("docs/installation/ansible.md") if SECRETS_FILE in block.text)
     run("env", f"--chdir={project}", "bash", "-ec", create_secrets)
+    for node in _NODES:
+        node.run(f"printf %s {shlex.quote(ca.DNS_PROGRAM)} >{_DNS_PROGRAM_PATH}; chmod 755 {_DNS_PROGRAM_PATH}")
     _configure_nodes(_SERVER_CONFIG)
     _select_release("current")
 
@@ -179,8 +187,10 @@ def roll_back() -> None:
     run_playbook("--limit=node1", acme_manager_port=443, expected_error="can't listen")
     closed_url = f"https://{_NODES[0].address}:8999"
     run_playbook("--limit=web1", agent_url=closed_url, agent_timeout=5, expected_error="previous files again")
-    broken_hook = _build_entry("web1", post_cmd_run="systemctl reload ngnix")
+    broken_hook = _build_entry("web1", san=["www.web1.example.com"], post_cmd_run="systemctl reload ngnix")
     run_playbook("--limit=web1", agent_certificates=[broken_hook], expected_error="ngnix.service")
+    (token,) = _run_cli("token list web1")
+    require(token["domains"] == [broken_hook["domain"]], f"a failed run has left the rights {token['domains']}")
     require([machine.run(read_checksums) for machine in machines] == before, "a failed run has left a changed file")
     result = run_playbook("--limit=node1,web1")
     require(_NODES[0].name not in result.changed_hosts, f"the rollback has not recovered the node: {result.log}")
@@ -200,10 +210,11 @@ def reconfigure() -> None:
 
 
 def change_hosts() -> None:
-    """Add and remove a name, declare another host's certificate, revoke a token, and declare two lists."""
+    """Add, replace and remove a name, declare another host's certificate, revoke a token, and declare two lists."""
     entry = _build_entry("web2")
     run_playbook("--limit=web2", agent_certificates=[_build_entry("web2", san=["www.web2.example.com"])])
     require(len(_fetch_certificate(_WEB_HOSTS[1])["subjectAltName"]) == 2, "nginx does not serve the added name")
+    run_playbook("--limit=web2", agent_certificates=[_build_entry("web2", san=["traffic.web2.example.com"])])
     run_playbook("--limit=web2")
     (token,) = _run_cli("token list web2")
     require(token["domains"] == [entry["domain"]], f"the token still allows {token['domains']}")
@@ -308,6 +319,71 @@ def grow() -> None:
     )
 
 
+def share_certificate() -> None:
+    """Move three hosts to one wildcard, add a name, rename it, replace its key, and retire a host, under handshakes."""
+    _select_release("current")
+    run_playbook(f"{_ONLY_SHARING_HOSTS},acme_manager_servers")
+    with require_no_failed_handshake([partial(_fetch_certificate, host) for host in _SHARING_HOSTS]):
+        run_playbook("--limit=web1", agent_certificates=[_SHARED_ENTRY], expected_error="has no such certificate")
+        _run_cli(
+            f"certificate request '*.example.com' --owner web --name wildcard --issuer {ISSUER} --dns-challenge exec"
+        )
+        _move_to_wildcard()
+        _change_wildcard()
+        run_playbook("--limit=web3", agent_state="absent")
+        require(not _run_cli("token list web3"), "the retired host still has a token")
+        _run_cli("certificate renew web/renamed")
+        _wait_until_served("web/renamed", _SHARING_HOSTS[:2])
+
+
+def _move_to_wildcard() -> None:
+    """Let web1 install the wildcard, web2 also keep its own certificate, and web3 use `agent_pull_only`."""
+    serial = _run_cli("certificate show web/wildcard")["serial"]
+    entries = {
+        "web1": [_SHARED_ENTRY],
+        "web2": [_SHARED_ENTRY, _build_entry("web2")],
+        "web3": [_build_entry("wildcard", domain="*.example.com")],
+    }
+    for name, certificates in entries.items():
+        variables = {"agent_certificates": certificates, "agent_pull_only": name == "web3"}
+        variables |= {"site_certificate": "wildcard", "agent_unserved_certificates": ["web2"]}
+        (make_lab_subfolder("ansible/host_vars") / f"{name}.yml").write_text(yaml.safe_dump(variables))
+    log = run_playbook(_ONLY_SHARING_HOSTS).log
+    unused = set(re.findall(r"no\s+longer\s+uses\s+web/(\w+)", log.read_text()))
+    require(unused == {"web1", "web3"}, f"the playbook names {unused} as unused: {log}")
+    require(_wait_until_served("web/wildcard", _SHARING_HOSTS) == serial, "a host has replaced the wildcard")
+    for name in entries:
+        (token,) = _run_cli(f"token list {name}")
+        expected = (["wildcard"], ["web2.example.com"] if name == "web2" else [])
+        require((token["installs"], token.get("domains", [])) == expected, f"{name} has the token {token}")
+
+
+def _change_wildcard() -> None:
+    """Change the wildcard on the server. The hosts must follow without a run of the playbook."""
+    _run_cli("certificate update web/wildcard --add-domain '*.shop.example.com'")
+    _wait_until_served("web/wildcard", _SHARING_HOSTS)
+    require(len(_fetch_certificate(_SHARING_HOSTS[0])["subjectAltName"]) == 2, "nginx does not serve the added name")
+    client = ApiClient([_NODES[0].address], read_secrets()["acme_manager_api_key"])
+    client.rename_certificate("web/wildcard", "web/renamed")
+    read_key_digest = "sha256sum /var/lib/acme-manager-client/certificates/wildcard.key"
+    old_digest = _SHARING_HOSTS[0].run(read_key_digest)
+    _run_cli("certificate replace-key web/renamed --yes")
+    _wait_until_served("web/renamed", _SHARING_HOSTS)
+    require(all(host.run(read_key_digest) != old_digest for host in _SHARING_HOSTS), "a host still has the old key")
+    result = run_playbook(_ONLY_SHARING_HOSTS)
+    require(not result.changed_hosts, f"the run after the rename has changed {result.changed_hosts}: {result.log}")
+
+
+def _wait_until_served(certificate_id: str, hosts: Sequence[Machine]) -> str:
+    """Wait until the hosts serve a certificate's current version, and return its serial number."""
+    serial = _run_cli(f"certificate show {certificate_id}")["serial"]
+    wait_until(
+        f"all hosts serve the current version of {certificate_id}",
+        lambda: all(int(_fetch_certificate(host)["serialNumber"], 16) == int(serial, 16) for host in hosts),
+    )
+    return serial
+
+
 def check_journals() -> None:
     """Search the machines' logs, which have the arguments of sudo and of Ansible's modules, for secrets."""
     for machine in _MACHINES:
@@ -338,7 +414,10 @@ def _generate_secret() -> str:
 
 def _configure_nodes(config: Mapping[str, object]) -> None:
     files = {"pebble.pem": ca.locate_https_certificate().read_text()}
-    write_variables("acme_manager_servers", {"server_config": config, "server_files": files})
+    variables = {"EXEC_PATH": _DNS_PROGRAM_PATH, "ACME_MANAGER_DNS_PROPAGATIONDISABLEANS": True}
+    write_variables(
+        "acme_manager_servers", {"server_config": config, "server_files": files, "server_variables": variables}
+    )
 
 
 def _select_release(name: str) -> None:
@@ -422,6 +501,7 @@ STEPS = {
     "backups": schedule_backups,
     "adopt": enroll_and_adopt,
     "grow": grow,
+    "share": share_certificate,
     "journals": check_journals,
 }
 

@@ -60,6 +60,7 @@ class ClusterDetails(ClusterHealth, frozen=True, kw_only=True):
     """The health of the cluster in detail. `checks`, `workers` and `warnings` are empty for a token.
 
     - `node`: the node that answers.
+    - `storage_format`: the newest format that all nodes can read. Some features need a minimum format.
     - `checks`: the error of each health check of that node; empty if the check has passed.
     - `warnings`: the recent warnings in the log of each node.
     """
@@ -67,6 +68,7 @@ class ClusterDetails(ClusterHealth, frozen=True, kw_only=True):
     node: str
     term: int
     leader_since: str | None
+    storage_format: int
     configurations_differ: bool
     checks: dict[str, str]
     workers: list[WorkerRunResponse]
@@ -89,6 +91,7 @@ async def show_cluster() -> Response:
         node=app_services.instance_id,
         term=status.term,
         leader_since=format_optional_time(status.since),
+        storage_format=app_services.cluster.get_data_format(),
         configurations_differ=viewer.sees_all and status.configurations_differ,
         checks={name: error or "" for name, error in app_services.health.checker.latest.items()}
         if viewer.sees_all

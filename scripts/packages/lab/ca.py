@@ -10,7 +10,13 @@ from scripts.packages.lab.processes import HOST_ADDRESS, make_lab_subfolder, run
 
 DIRECTORY_URL = f"https://{HOST_ADDRESS}:14000/dir"
 _MANAGEMENT_ADDRESS = f"{HOST_ADDRESS}:15000"
-_DNS_MANAGEMENT_ADDRESS = "127.0.0.1:8055"
+_DNS_MANAGEMENT_ADDRESS = f"{HOST_ADDRESS}:8055"
+# A program for the DNS provider `exec`. Old records don't disturb a validation, so the program removes none.
+DNS_PROGRAM = f"""\
+#!/bin/sh
+test "$1" = present || exit 0
+printf '{{"host": "%s", "value": "%s"}}' "$2" "$3" | curl --fail --data @- http://{_DNS_MANAGEMENT_ADDRESS}/set-txt
+"""
 
 
 def locate_https_certificate() -> Path:

@@ -62,6 +62,12 @@ class ApiClient:
         """Change a certificate's labels, which the leader writes to storage without contacting the CA."""
         self._send("PUT", "/certificate", self._token_header, {"issuer": ISSUER, "domain": domain, "labels": labels})
 
+    def rename_certificate(self, certificate_id: str, new_id: str) -> None:
+        """Rename a certificate as an administrator."""
+        self._send(
+            "POST", "/certificate/rename", {"X-API-Key": self._api_key}, {"id": certificate_id, "new_id": new_id}
+        )
+
     @property
     def _token_header(self) -> Mapping[str, str]:
         return {"Authorization": f"Bearer {self.token}"}

@@ -17,6 +17,7 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.config.dotenv import parse_dotenv
 from acme_manager.domain.access.token import encode_bearer_token
 from config.ansible.plugins.filter import settings
+from config.ansible.plugins.module_utils import token_rights
 from scripts.ansible_tables import read_role_options
 from scripts.manual import ROOT, blocks
 from scripts.packages import collection
@@ -87,8 +88,9 @@ async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     rights = settings.derive_token_rights(CERTIFICATES, pull_only=False)
-    fewer_rights = settings.derive_token_rights(CERTIFICATES[1:], pull_only=True)
+    install_rights = settings.derive_token_rights([{"install": "shared"}], pull_only=False)
     async with open_cli() as cli:
+        await cli.run("certificate request shared.example.com --issuer test --owner web --name shared")
 
         def build_task(name: str, **arguments: object) -> dict[str, object]:
             defaults = {"url": cli.url, "api_key": "admin", "owner": "web", "host": "web1", "rights": rights}
@@ -98,22 +100,24 @@ async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
         expectations = [
             "preview is changed and preview.id == ''",
             "created.secret | acme_manager.deploy.token_id == created.id",
-            "repeated is not changed and repeated.has_other_rights and repeated.secret == ''",
-            "narrowed is changed and narrowed.secret == ''",
+            "moved is changed and not moved.has_other_rights and moved.secret == ''",
+            "repeated is not changed",
+            "'has no such certificate' in missing.msg",
             "'agent_reenroll' in revoked.msg",
         ]
         tasks = [
             build_task("preview", installed_id="") | {"check_mode": True},
             build_task("created", installed_id=""),
-            build_task("repeated", rights=fewer_rights),
-            build_task("narrowed", rights=fewer_rights, exclusive=True),
+            build_task("moved", rights=install_rights),
+            build_task("repeated", rights=install_rights),
+            build_task("missing", rights=install_rights | {"installs": ["typo"]}) | {"ignore_errors": True},
             build_task("revoked", host="web2") | {"ignore_errors": True},
             {"assert": {"that": expectations}},
         ]
         (home / "token.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
         await trio.to_thread.run_sync(run_ansible, home, "ansible-playbook", "token.yml")
         (token,) = await cli.json("token list --owner web")
-    assert {right: token[right] for right in rights} == fewer_rights
+    assert token_rights.extract_rights(token) == install_rights
     assert not token.get("token_name"), "`apply --prune` would revoke a named token"
 
 
@@ -165,6 +169,36 @@ def test_agent_loads_the_generated_configuration_with_the_expected_identities(tm
 def test_token_allows_only_the_literal_names() -> None:
     domains = settings.derive_token_rights(CERTIFICATES, pull_only=False)["domains"]
     assert domains == ["[*].example.com", "a.example.com", "b.example.com", "xn--bcher-kva.example.com"]
+
+
+def test_pull_only_entry_grants_the_certificate_instead_of_its_names() -> None:
+    rights = settings.derive_token_rights(CERTIFICATES[1:], pull_only=True)
+    assert rights == {"scope": ["read"], "domains": [], "issuers": [], "installs": ["wildcard"]}
+
+
+OWN_ENTRY = {"name": "own", "domain": "a.example", "san": "b.example", "issuer": "public"}
+
+
+@pytest.mark.parametrize(
+    ("entries", "extra_names"),
+    [
+        pytest.param([{"install": "wildcard"}], [], id="moved to a shared certificate"),
+        pytest.param([{"install": "own"}], [], id="handed over to the server"),
+        pytest.param([OWN_ENTRY, {"install": "wildcard"}], [], id="both kinds"),
+        pytest.param([{"domain": "c.example", "issuer": "dns"}], [], id="certificate replaced"),
+        pytest.param([OWN_ENTRY | {"san": ""}], ["b.example"], id="name removed"),
+        pytest.param([OWN_ENTRY | {"san": "c.example"}], ["b.example"], id="name replaced"),
+    ],
+)
+def test_token_keeps_old_names_only_to_reissue_its_certificate(entries: list[dict], extra_names: list[str]) -> None:
+    current = token_rights.extract_rights(settings.derive_token_rights([OWN_ENTRY], pull_only=False))
+    declared = token_rights.extract_rights(settings.derive_token_rights(entries, pull_only=False))
+    requested = set(settings.list_certificate_identities(entries)) - set(declared["installs"])
+    certificate = {"id": "web/own", "names": ["a.example", "b.example"], "issuer": "public"}
+    planned = token_rights.plan_transition(current, declared, [certificate], requested)
+    assert planned == {**declared, "domains": sorted([*declared["domains"], *extra_names])}
+    foreign = certificate | {"names": ["a.example", "never-granted.example"]}
+    assert token_rights.plan_transition(current, declared, [foreign], requested) == declared
 
 
 def test_damaged_token_file_does_not_count_as_a_new_host() -> None:
@@ -258,7 +292,7 @@ def test_damaged_configuration_has_no_settings(text: str) -> None:
 
 def test_token_of_a_host_without_certificates_is_restricted() -> None:
     rights = settings.derive_token_rights([], pull_only=False)
-    assert rights == {"scope": ["read"], "domains": ["no-certificate.invalid"], "issuers": []}
+    assert rights == {"scope": ["read"], "domains": ["no-certificate.invalid"], "issuers": [], "installs": []}
 
 
 def test_certificates_whose_renewal_reloads_nothing_are_found() -> None:

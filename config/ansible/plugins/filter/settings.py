@@ -107,12 +107,16 @@ def list_unlisted_members(running_members: Sequence[str], old: Settings | None, 
     return sorted(unlisted_members)
 
 
+def list_removed_certificates(old: Settings | None, new: Settings) -> list[str]:
+    """Return the certificates that only the agent's old configuration has."""
+    return sorted(_collect_hooks_by_identity(old or {}).keys() - _collect_hooks_by_identity(new).keys())
+
+
 def describe_certificate_changes(old: Settings | None, new: Settings) -> list[str]:
     """Return a note for each certificate that the agent's new configuration removes."""
-    removed = _collect_hooks_by_identity(old or {}).keys() - _collect_hooks_by_identity(new).keys()
     return [
         f"The certificate {identity} is removed from the configuration, so the agent may delete it."
-        for identity in sorted(removed)
+        for identity in list_removed_certificates(old, new)
     ]
 
 
@@ -137,7 +141,7 @@ def _collect_hooks_by_identity(config: Settings) -> dict[str, tuple[object, ...]
     return {
         _derive_identity(entry): (entry.get("post_cmd_run"), *map(common.get, _COMMON_HOOK_SETTINGS))
         for entry in config.get("certificate") or ()
-        if "domain" in entry and "issuer" in entry  # a manually edited file may be invalid
+        if _has_identity(entry)  # a manually edited file may be invalid
     }
 
 
@@ -181,8 +185,12 @@ def list_certificate_identities(certificates: Sequence[Settings]) -> list[str]:
     return [_derive_identity(entry) for entry in certificates]
 
 
+def _has_identity(entry: Settings) -> bool:
+    return bool(entry.get("install")) or ("domain" in entry and "issuer" in entry)
+
+
 def _derive_identity(entry: Settings) -> str:
-    return str(entry.get("name") or f"{entry['issuer']}/{_normalize_name(entry['domain'])}")
+    return str(entry.get("install") or entry.get("name") or f"{entry['issuer']}/{_normalize_name(entry['domain'])}")
 
 
 def _normalize_name(name: str) -> str:
@@ -195,15 +203,18 @@ def _normalize_name(name: str) -> str:
 def derive_token_rights(certificates: Sequence[Settings], pull_only: bool) -> dict[str, list[str]]:
     """Return the least rights that an agent needs. A wildcard name does not grant the names below it."""
     if not certificates:
-        return {"scope": ["read"], "domains": [_UNUSED_NAME], "issuers": []}
+        return {"scope": ["read"], "domains": [_UNUSED_NAME], "issuers": [], "installs": []}
+    installed = [entry for entry in certificates if pull_only or "install" in entry]
+    requested = [entry for entry in certificates if entry not in installed]
     names = set()
-    for entry in map(join_san_list, certificates):
+    for entry in map(join_san_list, requested):
         alternative_names = re.findall(r"[^,;\s]+", str(entry.get("san") or ""))
         names.update(map(_normalize_name, [entry["domain"], *alternative_names]))
     return {
-        "scope": ["read"] if pull_only else ["create", "read", "update", "delete"],
+        "scope": ["create", "read", "update", "delete"] if requested else ["read"],
         "domains": sorted(name.replace("*", "[*]") for name in names),
-        "issuers": sorted({entry["issuer"] for entry in certificates}),
+        "issuers": sorted({entry["issuer"] for entry in requested}),
+        "installs": sorted(list_certificate_identities(installed)),
     }
 
 
@@ -248,6 +259,7 @@ class FilterModule:
             "misspelled_variables": describe_misspelled_variables,
             "node_addresses": list_node_addresses,
             "record_play": record_play,
+            "removed_certificates": list_removed_certificates,
             "removed_issuers": list_removed_issuers,
             "token_id": parse_token_id,
             "token_rights": derive_token_rights,

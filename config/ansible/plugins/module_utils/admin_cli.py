@@ -34,6 +34,12 @@ def run_cli(module: AnsibleModule, *arguments: str) -> Any:
     return json.loads(output)
 
 
+def list_deployments(module: AnsibleModule, token_id: str) -> list[Any]:
+    """Return the deployments on the hosts and destinations that report with a token."""
+    hosts = run_cli(module, "host", "list", f"--owner={module.params['owner']}")
+    return [deployment for host in hosts if token_id in host["token_ids"] for deployment in host["deployments"]]
+
+
 def format_token_purpose(host: str) -> str:
     """Return the purpose of the token for a host in the inventory."""
     return f"Agent on {host} (Ansible)"

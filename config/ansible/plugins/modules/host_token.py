@@ -6,14 +6,24 @@ tokens that no resource file declares.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.acme_manager.deploy.plugins.module_utils.admin_cli import (
     CONNECTION_ARGUMENTS,
     format_token_purpose,
+    list_deployments,
     run_cli,
+)
+from ansible_collections.acme_manager.deploy.plugins.module_utils.service import run_command
+from ansible_collections.acme_manager.deploy.plugins.module_utils.token_rights import (
+    Rights,
+    allow_names,
+    extract_rights,
+    get_identity,
+    is_subset,
+    match_identities,
+    plan_transition,
 )
 
 DOCUMENTATION = """
@@ -28,8 +38,11 @@ options:
   owner: {description: The owner of the token., type: str, required: true}
   host: {description: The host's name in the inventory., type: str, required: true}
   installed_id: {description: The ID of the token that the host has., type: str, default: ""}
-  rights: {description: "The lists C(scope), C(domains) and C(issuers).", type: dict, required: true}
-  exclusive: {description: Whether to remove other rights., type: bool, default: false}
+  rights: {description: "The lists C(scope), C(domains), C(issuers) and C(installs).", type: dict, required: true}
+  exclusive: {description: Whether to remove other rights without waiting for the agent., type: bool, default: false}
+  requested: {description: The certificates that the host requests., type: list, elements: str, default: []}
+  removed: {description: The certificates that leave the configuration., type: list, elements: str, default: []}
+  pending_rights: {description: The rights until other hosts have requested all C(installs)., type: dict, default: {}}
   reenroll: {description: Whether to issue a new secret in any case., type: bool, default: false}
   duration: {description: The lifetime of a new secret., type: str, required: true}
   renewable_for: {description: How long the agent can renew a new secret., type: str, required: true}
@@ -37,7 +50,8 @@ options:
   unshared: {description: Certificates that no other host may have., type: list, elements: str, default: []}
 """
 
-_OPTIONS_BY_RIGHT = {"scope": "--scope", "domains": "--domain", "issuers": "--issuer"}
+_OPTIONS_BY_RIGHT = {"scope": "--scope", "domains": "--domain", "issuers": "--issuer", "installs": "--install"}
+_TOKEN_INSTALLS_FORMAT = 27
 
 
 def find_token(module: AnsibleModule, purpose: str) -> dict[str, Any]:
@@ -69,15 +83,68 @@ def require_unshared_certificates(module: AnsibleModule, token_id: str | None) -
         if shared_ids and host["name"] != module.params["hostname"] and token_id not in host["token_ids"]:
             module.fail_json(
                 msg=f"The host {host['name']} already uses {', '.join(sorted(shared_ids))}. Give the entry in "
-                "agent_certificates a 'name' of its own, or set agent_pull_only. To move a certificate, run the "
-                "playbook again after that host has deleted the certificate. If that host no longer exists, run "
-                f"'acme-manager host remove {host['name']}'."
+                "agent_certificates a 'name' of its own, or share the certificate with 'install: NAME'. To move a "
+                "certificate, run the playbook again after that host has deleted the certificate. If that host no "
+                f"longer exists, run 'acme-manager host remove {host['name']}'."
             )
 
 
-def format_rights(rights: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the options that set a token's rights."""
-    return [f"{option}={value}" for right, option in _OPTIONS_BY_RIGHT.items() for value in rights[right]]
+def supports_installs(module: AnsibleModule) -> bool:
+    """Return True if the CLI and all nodes can bind a token to certificates. An earlier node would ignore the limit."""
+    _exit_code, usage, _error = run_command(module, ["acme-manager", "token", "create", "--help"])
+    return (
+        "--install" in usage and run_cli(module, "cluster", "show").get("storage_format", 0) >= _TOKEN_INSTALLS_FORMAT
+    )
+
+
+def resolve_installs(module: AnsibleModule, declared: Rights, current: Rights) -> Rights:
+    """Return the declared rights as this server can grant them. Fails if a certificate to install does not exist."""
+    if set(declared["installs"]) <= set(current["installs"]):
+        return declared
+    owner = module.params["owner"]
+    listing = run_cli(module, "certificate", "list", f"--owner={owner}")
+    certificates = {get_identity(certificate): certificate for certificate in listing}
+    identities = []
+    for reference in declared["installs"]:
+        matches = match_identities(reference, current["installs"]) or match_identities(reference, certificates)
+        if len(matches) > 1:
+            module.fail_json(msg=f"'install: {reference}' is ambiguous. Use one of these values: {', '.join(matches)}.")
+        if not matches and module.params["pending_rights"]:
+            return extract_rights(module.params["pending_rights"])
+        if not matches:
+            module.fail_json(
+                msg=f"The host can't install '{reference}', because the owner '{owner}' has no such certificate. "
+                "Request the certificate on the server first, or correct agent_certificates or agent_owner. For the "
+                f"current names, run 'acme-manager certificate list --owner {owner}'."
+            )
+        identities += matches
+    if current["installs"] or supports_installs(module):
+        return extract_rights({**declared, "installs": identities})
+    if declared["domains"]:
+        module.fail_json(
+            msg="This release of the server or of 'acme-manager' can't give a host a token that both requests and "
+            "installs certificates. Upgrade all nodes and the command-line client first."
+        )
+    return allow_names({**declared, "installs": []}, [certificates[identity] for identity in identities])
+
+
+def plan_rights(module: AnsibleModule, token: dict[str, Any], declared: Rights) -> Rights:
+    """Return the rights that the token needs until the agent has applied its new configuration."""
+    params = module.params
+    current = extract_rights(token)
+    if params["exclusive"] or is_subset(current, declared):
+        return declared
+    reported = [get_identity(deployment["certificate"]) for deployment in list_deployments(module, token["id"])]
+    identities = {*params["requested"], *params["removed"], *reported} - set(params["rights"]["installs"])
+    listing = run_cli(module, "certificate", "list", f"--owner={params['owner']}")
+    certificates = [certificate for certificate in listing if get_identity(certificate) in identities]
+    return plan_transition(current, declared, certificates, params["requested"])
+
+
+def format_rights(rights: Rights, current: Rights) -> list[str]:
+    """Return the options that replace a token's current rights in one request."""
+    options = [f"{option}={value}" for right, option in _OPTIONS_BY_RIGHT.items() for value in rights[right]]
+    return options + [f"--clear={right}" for right in _OPTIONS_BY_RIGHT if current[right] and not rights[right]]
 
 
 def main() -> None:
@@ -89,6 +156,9 @@ def main() -> None:
         "installed_id": {"type": "str", "default": ""},
         "rights": {"type": "dict", "required": True},
         "exclusive": {"type": "bool", "default": False},
+        "requested": {"type": "list", "elements": "str", "default": []},
+        "removed": {"type": "list", "elements": "str", "default": []},
+        "pending_rights": {"type": "dict", "default": {}},
         "reenroll": {"type": "bool", "default": False},
         "duration": {"type": "str", "required": True},
         "renewable_for": {"type": "str", "required": True},
@@ -100,25 +170,28 @@ def main() -> None:
     purpose = format_token_purpose(params["host"])
     token = find_token(module, purpose)
     require_unshared_certificates(module, token.get("id"))
-    current = {right: sorted(token.get(right) or ()) for right in _OPTIONS_BY_RIGHT}
-    # An empty list would remove the restriction.
-    declared = {right: sorted(set(params["rights"][right])) or current[right] for right in _OPTIONS_BY_RIGHT}
-    wanted = declared
-    if not params["exclusive"]:
-        wanted = {right: sorted({*current[right], *declared[right]}) for right in _OPTIONS_BY_RIGHT}
+    current = extract_rights(token)
+    declared = resolve_installs(module, extract_rights(params["rights"]), current)
+    wanted = plan_rights(module, token, declared)
+    rights_options = format_rights(wanted, current)
     needs_secret = params["reenroll"] or not params["installed_id"]
-    result = {"changed": needs_secret or wanted != current, "has_other_rights": wanted != declared, "secret": ""}
+    result = {
+        "changed": needs_secret or wanted != current,
+        "has_other_rights": wanted != declared,
+        "previous_rights": current,
+        "secret": "",
+    }
     if module.check_mode:
         module.exit_json(id=token.get("id", ""), **result)
     duration = f"--duration={params['duration']}"
     renewal = [f"--renewable-for={params['renewable_for']}"] if params["renewable_for"] else []
     if not token:
-        settings = [f"--owner={params['owner']}", f"--purpose={purpose}", duration, *renewal, *format_rights(wanted)]
+        settings = [f"--owner={params['owner']}", f"--purpose={purpose}", duration, *renewal, *rights_options]
         token = run_cli(module, "token", "create", *settings)
         result["secret"] = token["token"]
     else:
-        if wanted != current:
-            run_cli(module, "token", "update", token["id"], *format_rights(wanted))
+        if wanted != current or (needs_secret and wanted["installs"]):  # also renews bindings to deleted certificates
+            run_cli(module, "token", "update", token["id"], *rights_options)
         if needs_secret:
             result["secret"] = run_cli(module, "token", "rotate", token["id"], duration, "--yes")["token"]
         if needs_secret and renewal:

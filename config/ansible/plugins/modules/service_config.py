@@ -116,6 +116,13 @@ def runs_with_other_flags(module: AnsibleModule) -> bool:
     return f"FLAGS={shlex.join(module.params['flags'])}".encode() not in variables
 
 
+def stop_agent(module: AnsibleModule) -> None:
+    """Stop the agent, which would otherwise apply the new configuration with its old flags."""
+    exit_code, _output, error = run_command(module, ["systemctl", "stop", _AGENT])
+    if exit_code != 0:
+        module.fail_json(msg=f"The agent can't be stopped, so it keeps its previous configuration: {error.strip()}")
+
+
 def main() -> None:
     """Run the module."""
     arguments = {
@@ -131,6 +138,7 @@ def main() -> None:
     module = AnsibleModule(arguments, supports_check_mode=True)
     files = render_files(module)
     changed_paths = [path for path, text in files.items() if not path.exists() or path.read_bytes() != text.encode()]
+    restart_required = _DEFAULTS_DIR / module.params["service"] in changed_paths or runs_with_other_flags(module)
     if changed_paths and (module.params["validate"] or not module.check_mode):
         staged = {path: stage_file(module, path, text) for path, text in files.items()}
         if module.params["validate"]:
@@ -138,13 +146,15 @@ def main() -> None:
         if not module.check_mode:
             if module.params["test_hooks"]:
                 require_working_hooks(module, staged)
+            if restart_required and module.params["service"] == _AGENT:
+                stop_agent(module)
             for path in changed_paths:
                 if module.params["backup"]:
                     module.backup_local(str(path))
                 staged[path].replace(path)
     module.exit_json(
         changed=bool(changed_paths),
-        restart_required=_DEFAULTS_DIR / module.params["service"] in changed_paths or runs_with_other_flags(module),
+        restart_required=restart_required,
         diff={"prepared": "".join(f"changed: {path}\n" for path in changed_paths)},
     )
 

@@ -39,7 +39,7 @@ argument_specs:
         choices: [present, absent]
         default: present
       agent_certificates:
-        description: The list C(certificate) of the agent's configuration, with hooks in C(post_cmd_run). The token allows only these names and issuers.
+        description: The list C(certificate) of the agent's configuration, with hooks in C(post_cmd_run). Each entry requests a certificate, or names one with C(install).
         type: list
         elements: dict
         default: []
@@ -48,7 +48,7 @@ argument_specs:
         type: dict
         default: {}
       agent_pull_only:
-        description: Only install certificates that exist on the server, with a read-only token.
+        description: Treat every entry as if it had C(install). Only agents up to 0.2.0 need this setting to share a certificate.
         type: bool
         default: false
       agent_require_served:

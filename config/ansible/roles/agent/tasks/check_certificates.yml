@@ -3,12 +3,13 @@
   ansible.builtin.assert:
     that:
       - agent_certificates | length > 0 or _agent_trusted_roots | length > 0
-      - agent_certificates | rejectattr('domain', 'defined') | length == 0
-      - agent_certificates | rejectattr('issuer', 'defined') | length == 0
+      - agent_certificates | rejectattr('install', 'defined') | rejectattr('domain', 'defined') | length == 0
+      - agent_certificates | rejectattr('install', 'defined') | rejectattr('issuer', 'defined') | length == 0
+      - agent_certificates | selectattr('install', 'defined') | rejectattr('install') | length == 0
       - agent_config.certificate is undefined
     fail_msg: >-
-      List all certificates in agent_certificates, each with a domain and an issuer. The list can be empty only with
-      agent_config.common.trust. To retire the agent, set agent_state to absent.
+      List all certificates in agent_certificates, each with 'install: NAME', or with a domain and an issuer. The list can be
+      empty only with agent_config.common.trust. To retire the agent, set agent_state to absent.
     quiet: true
 
 - name: Protect the certificates from a forgotten list
@@ -30,7 +31,7 @@
 - name: Record the host's certificates
   ansible.builtin.set_fact:
     _agent_applied_identities: "{{ _agent_identities }}"
-    _agent_unshared_ids: "{{ [] if _agent_shares_keys else [agent_owner] | product(_agent_identities) | map('join', '/') | list }}"
+    _agent_unshared_ids: "{{ [] if _agent_shares_keys else [agent_owner] | product(_agent_requested) | map('join', '/') | list }}"
 
 - name: Collect the unshared certificates of all hosts # noqa: run-once[task] with the free strategy, each host repeats the task
   ansible.builtin.set_fact:
@@ -43,7 +44,8 @@
     that: _agent_all_unshared_ids | select('in', _agent_unshared_ids) | length == _agent_unshared_ids | length
     fail_msg: >-
       Another host also declares one of {{ _agent_unshared_ids | join(', ') }}, and each host would replace the
-      certificate for its own key. Give each host's entry a different 'name', or set agent_pull_only.
+      certificate for its own key. Give each host's entry a different 'name', or request the certificate on the
+      server, and list it as 'install: NAME'.
     quiet: true
 
 - name: Protect the certificates of other playbooks

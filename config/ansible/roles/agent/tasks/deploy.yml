@@ -26,11 +26,10 @@
   changed_when: false
   when: not (ansible_check_mode and packages_plan is changed)
 
-# The token keeps its earlier names until the agent has reissued or deleted the certificates that have these names.
 - name: Enroll the host
   ansible.builtin.import_tasks: token.yml
   vars:
-    _agent_exclusive: false
+    _agent_token_step: enroll
   when: _agent_has_server
 
 - name: Write the token
@@ -55,17 +54,26 @@
   register: _agent_snapshot
   no_log: true
 
-- name: Test changed hooks, and write the configuration
-  acme_manager.deploy.service_config:
-    service: acme-manager-client
-    config: "{{ _agent_config_text }}"
-    variables: "{{ _agent_variables_text }}"
-    flags: "{{ _agent_flags }}"
-    backup: "{{ _agent_is_unmanaged }}"
-    validate: false
-    test_hooks: "{{ _agent_changed_hooks if agent_test_hooks | bool else [] }}"
-    timeout: "{{ agent_timeout }}"
-  register: _agent_written_config
+- name: Configure the agent
+  block:
+    - name: Test changed hooks, and write the configuration
+      acme_manager.deploy.service_config:
+        service: acme-manager-client
+        config: "{{ _agent_config_text }}"
+        variables: "{{ _agent_variables_text }}"
+        flags: "{{ _agent_flags }}"
+        backup: "{{ _agent_is_unmanaged }}"
+        validate: false
+        test_hooks: "{{ _agent_changed_hooks if agent_test_hooks | bool else [] }}"
+        timeout: "{{ agent_timeout }}"
+      register: _agent_written_config
+  rescue:
+    - name: Undo the change of the token
+      ansible.builtin.import_tasks: restore_rights.yml
+
+    - name: Report the configuration error
+      ansible.builtin.fail:
+        msg: "{{ _agent_written_config.msg }}"
 
 - name: Record which plays list the certificates
   ansible.builtin.copy:
@@ -86,6 +94,7 @@
     - name: Wait until the certificates are installed
       acme_manager.deploy.agent_status:
         certificates: "{{ _agent_identities or _agent_trusted_roots }}"
+        installs: "{{ [] if _agent_pending_rights else _agent_rights.installs }}"
         state: installed
         retry: "{{ _agent_service is not changed }}"
         timeout: "{{ agent_timeout }}"

@@ -9,6 +9,9 @@
     name: acme-manager-client
     state: restarted
 
+- name: Undo the change of the token
+  ansible.builtin.import_tasks: restore_rights.yml
+
 - name: Stop after the rollback
   ansible.builtin.fail:
     msg: "The agent can't connect with the new settings, and has its previous files again. {{ ansible_failed_result.msg }}"

@@ -1,4 +1,5 @@
 ---
+# _agent_token_step is `enroll` before the configuration changes, `narrow` after the verification, or `restore`.
 - name: Create or update the host's token
   acme_manager.deploy.host_token:
     url: "{{ _agent_admin_url }}"
@@ -7,13 +8,16 @@
     owner: "{{ agent_owner }}"
     host: "{{ inventory_hostname }}"
     hostname: "{{ ansible_facts.nodename }}"
-    installed_id: "{{ _agent_token.id if _agent_exclusive else _agent_old_token_id }}"
-    rights: "{{ agent_certificates | acme_manager.deploy.token_rights(agent_pull_only | bool) }}"
-    exclusive: "{{ _agent_exclusive }}"
-    reenroll: "{{ not _agent_exclusive and (agent_reenroll | bool or _agent_is_unmanaged) }}"
+    installed_id: "{{ _agent_old_token_id if _agent_token_step == 'enroll' else _agent_token.id }}"
+    rights: "{{ _agent_token.previous_rights if _agent_token_step == 'restore' else _agent_rights }}"
+    exclusive: "{{ _agent_token_step == 'restore' or agent_pull_only | bool }}"
+    requested: "{{ _agent_requested }}"
+    removed: "{{ _agent_removed }}"
+    pending_rights: "{{ _agent_pending_rights }}"
+    reenroll: "{{ _agent_token_step == 'enroll' and (agent_reenroll | bool or _agent_is_unmanaged) }}"
     duration: "{{ agent_token_duration }}"
     renewable_for: "{{ agent_token_renewable_for }}"
-    unshared: "{{ [] if _agent_shares_keys or _agent_old_config_text == _agent_config_text else _agent_identities }}"
+    unshared: "{{ [] if _agent_shares_keys or _agent_old_config_text == _agent_config_text else _agent_requested }}"
   delegate_to: "{{ _agent_node.item | default('localhost') }}"
   become: false
   throttle: 5 # sshd allows ten sessions on a connection

@@ -32,12 +32,20 @@ _agent_base_config:
 _agent_config_text: "{{ _agent_base_config | combine(agent_config, recursive=true) | acme_manager.deploy.config_file }}"
 _agent_identities: "{{ agent_certificates | acme_manager.deploy.certificate_identities }}"
 _agent_trusted_roots: "{{ agent_config.common.trust | default([], true) | map('regex_replace', '$', '/CA') | list }}"
-_agent_shares_keys: "{{ agent_pull_only | bool or agent_config.common.certificate_backup | default(false) | bool }}"
+_agent_rights: "{{ agent_certificates | acme_manager.deploy.token_rights(agent_pull_only | bool) }}"
+_agent_requested: "{{ _agent_identities | reject('in', _agent_rights.installs) | list }}"
+# With keys in Vault, a pull-only host can wait for a certificate that another host requests in the same play.
+_agent_pending_rights: >-
+  {{ agent_certificates | acme_manager.deploy.token_rights(false) | combine({'scope': ['read']})
+     if agent_pull_only | bool and agent_config.storage.vault is defined
+        and agent_certificates | selectattr('install', 'defined') | length == 0 else {} }}
+_agent_shares_keys: "{{ agent_config.common.certificate_backup | default(false) | bool }}"
 
 _agent_old_config_text: "{{ _agent_old_files.results[0].content | default('') | b64decode }}"
 _agent_old_token_id: "{{ _agent_old_files.results[1].content | default('') | b64decode | acme_manager.deploy.token_id }}"
 _agent_is_unmanaged: "{{ _agent_old_config_text | acme_manager.deploy.is_unmanaged }}"
 _agent_old_config: "{{ _agent_old_config_text | acme_manager.deploy.installed_config }}"
+_agent_removed: "{{ _agent_old_config | acme_manager.deploy.removed_certificates(_agent_config_text | from_yaml) }}"
 _agent_changed_hooks: "{{ _agent_old_config | acme_manager.deploy.changed_hooks(_agent_config_text | from_yaml) }}"
 
 _agent_play: "the play '{{ ansible_play_name }}' of {{ query('acme_manager.deploy.playbook_names') | join(' ') }}"
