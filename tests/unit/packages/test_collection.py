@@ -138,6 +138,31 @@ async def test_cleanup_revokes_the_token_of_a_renamed_host_but_not_of_a_cloned_h
     assert remaining["purpose"] == "Agent on original (Ansible)"
 
 
+def test_play_fails_on_an_outage_unless_only_another_host_has_it(home: Path, tmp_path: Path) -> None:
+    deployments = [
+        {"certificate": {"id": "web/wildcard"}, "host": host, "status": "current", "severity": severity}
+        for host, severity in [("broken", "critical"), ("working", "ok")]
+    ]
+    hosts = [{"token_ids": [deployment["host"]], "deployments": [deployment]} for deployment in deployments]
+    health = {"level": "outage", "reasons": [{"host": "broken", "message": "No chain.", "remedy": "Set bundle."}]}
+    certificate = {"id": "web/wildcard", "health": health, "deployments": deployments}
+    (tmp_path / "host").write_text(json.dumps(hosts))
+    (tmp_path / "certificate").write_text(json.dumps(certificate))
+    program = tmp_path / "acme-manager"
+    program.write_text(f'#!/bin/sh\ncat "{tmp_path}/$1"\n')
+    program.chmod(0o755)
+    arguments = {"url": "unused", "api_key": "admin", "owner": "web", "host": "web1", "served_count": 1, "timeout": 0}
+    module = "acme_manager.deploy.host_health"
+    tasks = [
+        {module: arguments | {"token_id": "working"}},
+        {module: arguments | {"token_id": "broken"}, "register": "broken", "ignore_errors": True},
+        {"assert": {"that": "broken is failed and 'No chain. Set bundle.' in broken.msg"}},
+    ]
+    play = {"hosts": "localhost", "gather_facts": False, "environment": {"PATH": f"{tmp_path}:{os.environ['PATH']}"}}
+    (home / "health.yml").write_text(json.dumps([play | {"tasks": tasks}]))
+    run_ansible(home, "ansible-playbook", "health.yml")
+
+
 @pytest.mark.parametrize("role", ["server", "agent"])
 def test_defaults_match_the_argument_specification(role: str) -> None:
     specified = {name: option["default"] for name, option in read_role_options(role).items() if "default" in option}
