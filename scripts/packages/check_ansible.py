@@ -322,7 +322,8 @@ def grow() -> None:
 def share_certificate() -> None:
     """Move three hosts to one wildcard, add a name, rename it, replace its key, and retire a host, under handshakes."""
     _select_release("current")
-    run_playbook(f"{_ONLY_SHARING_HOSTS},acme_manager_servers")
+    if _read_version("current") not in _SHARING_HOSTS[0].run("dpkg-query --show"):  # the earlier steps were skipped
+        run_playbook(f"{_ONLY_SHARING_HOSTS},acme_manager_servers")
     with require_no_failed_handshake([partial(_fetch_certificate, host) for host in _SHARING_HOSTS]):
         run_playbook("--limit=web1", agent_certificates=[_SHARED_ENTRY], expected_error="has no such certificate")
         _run_cli(
