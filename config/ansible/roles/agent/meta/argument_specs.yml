@@ -39,7 +39,7 @@ argument_specs:
         choices: [present, absent]
         default: present
       agent_certificates:
-        description: The list C(certificate) of the agent's configuration, with hooks in C(post_cmd_run). Each entry requests a certificate, or names one with C(install).
+        description: The list C(certificate) of the agent's configuration, with hooks in C(post_cmd_run). An entry is a request, or has C(install).
         type: list
         elements: dict
         default: []
