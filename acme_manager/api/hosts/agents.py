@@ -5,6 +5,7 @@ The invitation routes are for callers that have a code but no token yet, which i
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Any
 
@@ -186,15 +187,28 @@ async def submit_host_report() -> Response:
     """
     caller = require_token()
     report = await read_json_body(AgentHostReport)
-    is_visible = (
-        partial(current_services().catalogue.hosts.can_view_installed_certificate, caller.read_access, caller.username)
-        if caller.read_access.is_restricted
-        else None
-    )
+    is_visible = _build_report_filter(caller, report.host) if caller.read_access.is_restricted else None
     await current_services().activity.host_records.accept_report(
         caller.username, report, can_see=is_visible, sender=caller.id
     )
     return Response(b"", 204)
+
+
+def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertificate], bool]:
+    """Return a test for the entries of a host's report that a restricted token replaces.
+
+    These include the token's own entries from before a rename or a change of its rights, which nobody else updates.
+    """
+    services = current_services()
+    owner = caller.username
+    certificates = services.activity.reports.serials.certificates
+    former_keys = {key for binding in caller.bindings for key in (binding.former_key, f"{owner}/{binding.granted_as}")}
+    own_keys = {key for key in former_keys if certificates.get(key) is None}
+    for previous in services.activity.reports.reports_of_host(owner, host):
+        if set(previous.senders) == {caller.id}:
+            own_keys.update(installed.build_certificate_key(owner) for installed in previous.report.certificates)
+    can_view = partial(services.catalogue.hosts.can_view_installed_certificate, caller.read_access, owner)
+    return lambda installed: installed.build_certificate_key(owner) in own_keys or can_view(installed)
 
 
 @discovery_routes.post("")

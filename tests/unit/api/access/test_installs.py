@@ -85,6 +85,22 @@ async def add_host(api, host, certificate=None, *, listed=False, **settings):
     return token
 
 
+@pytest.mark.parametrize("change", ["rename", "rights"])
+async def test_report_replaces_the_entry_that_the_token_no_longer_covers(change):
+    async with open_api() as api:
+        certificate = await create_certificate(api, SHARED)
+        token = await add_host(api, "web1", certificate, installs=["shared"])
+        if change == "rename":
+            await add_host(api, "web1", certificate)  # the host has used two tokens
+            await rename(api, "alice/shared", "alice/own")
+        else:
+            await create_certificate(api, OWN)
+            await update_token(api, token, installs=["own"])
+        await send(api, token, "POST", "/certificate/report", {"host": "web1", "certificates": [{"name": "own"}]})
+        (host,) = api.services.activity.reports.reports_of_host("alice", "web1")
+        assert [installed.name for installed in host.report.certificates] == ["own"]
+
+
 async def test_only_a_person_takes_the_key_from_installing_hosts():
     async with open_api() as api:
         certificate = await create_certificate(api, SHARED)
