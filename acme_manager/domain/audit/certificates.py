@@ -83,5 +83,5 @@ def get_id_change(entry: AuditRecord) -> tuple[str, str] | None:
 
 
 def may_be_about(entry: AuditRecord, uid: str, keys: Iterable[str]) -> bool:
-    """Return True for an old entry, if the certificate with this UID and these IDs is from before format 27 too."""
+    """Return True for an old entry, if the certificate with this UID and these IDs is from before format 28 too."""
     return not entry.object_kind and any(resolve_uid(ObjectKind.CERTIFICATE, key, "") == uid for key in keys)

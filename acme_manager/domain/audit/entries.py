@@ -109,7 +109,7 @@ class AuditRecord:
     issuer: str = _sanitized_text_field()  # the configured issuer of the certificate
     account_token_id: str = _sanitized_text_field()  # the token of the ACME account that is the actor
     decisive_write: str = ""  # only until the entry is logged; see services/audit/outcomes.py
-    # The typed fields. Entries from before format 27 lack these fields: see domain/audit/legacy.py.
+    # The typed fields. Entries from before format 28 lack these fields: see domain/audit/legacy.py.
     object_kind: str = _typed_field()
     object_uid: str = _typed_field()  # empty if the kind has no UIDs, or if the object did not exist
     object_owner: str = _typed_field()  # differs from `owner` if the actor belongs to another owner

@@ -1,4 +1,4 @@
-"""The reader for entries from before format 27, whose facts are only in the texts `object` and `detail`."""
+"""The reader for entries from before format 28, whose facts are only in the texts `object` and `detail`."""
 
 from __future__ import annotations
 

@@ -163,7 +163,7 @@ class Certificate(
     expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
     ca: str = ""  # the ID of the CA that issued this version; empty if imported, and in records of earlier releases
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
-    uid: str = ""  # empty before the first version, and in records from before format 27: compare `ref.uid`
+    uid: str = ""  # empty before the first version, and in records from before format 28: compare `ref.uid`
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))

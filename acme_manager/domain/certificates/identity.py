@@ -29,7 +29,7 @@ def derive_uid(key: str) -> str:
 
 
 def has_derived_uid(certificate: Certificate) -> bool:
-    """Return True for a certificate from before format 27 that has the same ID as then."""
+    """Return True for a certificate from before format 28 that has the same ID as then."""
     return certificate.ref.uid == derive_uid(certificate.key)
 
 

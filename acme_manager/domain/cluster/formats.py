@@ -87,14 +87,14 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 26 | host reports list the names that only the host's version has (`extra_names`); older nodes work without this |
 | 26 | compromised keys move from a full `kept-entries` into batches; older leaders would not load these keys |
 | 27 | the entries of `kept-entries` move into collections; older leaders would find that record empty |
-| 27 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
-| 27 | downloads have the UID of their certificate; older leaders would drop the UID |
-| 27 | tokens have `installs`; older nodes would let such a token change these certificates |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
-| 27 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
-| 27 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
-| 27 | the storage identity counts and announces restores; older leaders would drop both fields |
+| 28 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
+| 28 | downloads have the UID of their certificate; older leaders would drop the UID |
+| 28 | tokens have `installs`; older nodes would let such a token change these certificates |
+| 28 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
+| 28 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
+| 28 | the storage identity counts and announces restores; older leaders would drop both fields |
 """
 
 from __future__ import annotations
@@ -158,11 +158,11 @@ VERSION_CHECK = 26
 COMPROMISED_KEY_BATCHES = 26
 COLLECTIONS = 27
 MICROSOFT_365_RECEIVERS = 27
-OBJECT_IDENTITIES = 27
-AUDIT_SUBJECTS = 27
-STORAGE_GENERATIONS = 27
-TOKEN_INSTALLS = 27
-NEWEST = 27
+OBJECT_IDENTITIES = 28
+AUDIT_SUBJECTS = 28
+STORAGE_GENERATIONS = 28
+TOKEN_INSTALLS = 28
+NEWEST = 28
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -61,7 +61,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     `by` is as in the audit log: `token <id>`, `ACME account <id>`. `program` is the product that the caller claims to
     be: `curl/8.5.0`. `version_issued_at` only tells downloads of different versions apart, so that each is stored.
     Earlier releases ignore and omit that field, so compare `at` to find the version that a caller holds.
-    `certificate_uid` is the UID that the certificate stores, so it is empty before format 27.
+    `certificate_uid` is the UID that the certificate stores, so it is empty before format 28.
     """
 
     by: str

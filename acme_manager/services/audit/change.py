@@ -114,7 +114,7 @@ class AuditedChange:
         detail = (self._provisional or merged).detail + KEY_RETURNED_SUFFIX
         if key_read.serial != merged.serial or len(detail) > MAX_AUDIT_TEXT_CHARACTERS:
             return False
-        serial = merged.serial if merged.object_kind else ""  # no typed fields before format 27
+        serial = merged.serial if merged.object_kind else ""  # no typed fields before format 28
         self._merged = attrs.evolve(merged, detail=merged.detail + KEY_RETURNED_SUFFIX, returned_key_serial=serial)
         return True
 

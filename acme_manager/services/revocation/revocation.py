@@ -283,7 +283,7 @@ class RevocationService:
         self, old_id: CertificateId, own_versions: Sequence[LoadedVersion], renamed: Certificate
     ) -> None:
         """Keep the deleted certificates that a key compromise includes revocable under a certificate's new ID."""
-        if not renamed.uid:  # before format 27, the copies would count as the certificate's own versions
+        if not renamed.uid:  # before format 28, the copies would count as the certificate's own versions
             return
         for version in await self.find_compromised_predecessors(old_id, own_versions, RevocationReason.keyCompromise):
             if version.stored is not None and not version.info.unrevoked:

@@ -64,7 +64,7 @@ async def test_restored_bulk_operation_is_paused(storage, monkeypatch, tmp_path,
 
 
 @pytest.mark.parametrize(
-    ("data_format", "known_version", "is_copy_used"), [(27, 5, True), (27, 4, False), (26, 5, True)]
+    ("data_format", "known_version", "is_copy_used"), [(28, 5, True), (28, 4, False), (27, 5, True)]
 )
 async def test_only_a_current_copy_outranks_the_review_of_the_command(
     storage, tmp_path, data_format, known_version, is_copy_used

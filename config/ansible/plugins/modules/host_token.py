@@ -51,7 +51,7 @@ options:
 """
 
 _OPTIONS_BY_RIGHT = {"scope": "--scope", "domains": "--domain", "issuers": "--issuer", "installs": "--install"}
-_TOKEN_INSTALLS_FORMAT = 27
+_TOKEN_INSTALLS_FORMAT = 28
 
 
 def find_token(module: AnsibleModule, purpose: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Entries from before format 27 stay readable and verifiable."""
+"""Entries from before format 28 stay readable and verifiable."""
 
 from __future__ import annotations
 

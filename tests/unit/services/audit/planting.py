@@ -12,7 +12,7 @@ from acme_manager.services.audit.log import AuditLog
 
 
 def plant_entry(log: AuditLog, *, action: str, object: str = "", **fields: Any) -> None:
-    """Record an entry as the releases before format 27 did: with texts, and without typed fields."""
+    """Record an entry as the releases before format 28 did: with texts, and without typed fields."""
     entry = log.build_entry(action=action, subject=build_requested_subject(action, object), **fields)
     blank: dict[str, Any] = dict.fromkeys(TYPED_FIELDS, "")
     log.record_entry(attrs.evolve(entry, **blank))
