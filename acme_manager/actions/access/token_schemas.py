@@ -41,7 +41,7 @@ class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
     - `domains`, `issuers`: patterns that limit which certificates the token can change.
     - `limits_reading`: true if these patterns also limit which certificates the token can see.
     - `certificates`: the current IDs of the certificates that the token is bound to.
-    - `installs`: the bound certificates that the token can only read, by the IDs under which they were granted.
+    - `installs`: the certificates that the token was given as `installs`, by their IDs at that time.
     - `has_read_only_bindings`: true if the token was given `installs`. Its `domains` then grant further certificates.
     - `token_name`: the name, which is unique among the owner's tokens.
     - `renewal_period`: the `renewable_for` that the token was given.
@@ -62,7 +62,7 @@ def token_to_api_json(token: Token) -> dict[str, Any]:
     record = token_to_json(token)
     record.pop("provenance", None)
     record.pop("bindings", None)
-    if token.installs:
+    if token.has_read_only_bindings and token.installs:  # sent back in a PUT, the field would convert other tokens
         record["installs"] = list(token.installs)
     if token.provenance.granted_issuers:
         record["granted_issuers"] = list(token.provenance.granted_issuers)

@@ -420,6 +420,7 @@ def _build_token_with_secret_response(token: Token, bearer: str) -> TokenWithSec
         token,
         token=bearer,
         tokenHash=token.token_hash,
+        installs=token.installs if token.has_read_only_bindings else (),
         renewable_until=until,
         unknown_issuers=list_unknown_issuers(token),
     )

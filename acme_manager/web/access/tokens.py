@@ -398,6 +398,7 @@ async def _render_token_form(
         supports_names=tokens.cluster_supports_format(formats.TOKEN_NAMES),
         supports_descriptions=tokens.cluster_supports_format(formats.PURPOSES),
         supports_renewal=tokens.cluster_supports_format(formats.RENEWED_TOKENS),
+        supports_installs=tokens.cluster_supports_format(formats.TOKEN_INSTALLS),
         max_requests=typed_max_requests or params.rate_limit_max_requests or "",
         issuers=sorted({*current_services().settings.issuers, IMPORTED_ISSUER}),
         restricted_issuers=sorted(

@@ -83,7 +83,7 @@ async def test_only_a_current_copy_outranks_the_review_of_the_command(
     view = StorageVerificationState(identity=restored, version=version, is_proven_original=True)
     watermark = StorageWatermark(identity=identity, version=known_version)
     assert view.after_watermark_check(watermark, None, None, is_leader=True).is_rolled_back == is_copy_used
-    assert (restored == identity) == (data_format == 26)
+    assert (restored == identity) == (data_format == 27)
 
 
 async def test_entry_that_two_rollbacks_have_changed_is_listed_once():
