@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.certificates import describe_departure
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.search import parse_search_terms
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.certificates.deleted_list import DeletedCertificate
 from acme_manager.util.paging import Page, PageSelector
@@ -22,7 +26,16 @@ async def list_deleted_certificates(
     """
     viewer.require_scope(Scope.READ, viewer.owner, "")
     access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
-    return await current_services().certificates.deleted.read_page(access, parse_search_terms(search), select_page)
+    page = await current_services().certificates.deleted.read_page(access, parse_search_terms(search), select_page)
+    return page.with_rows(hide_earlier_team_history(viewer, entry) for entry in page.rows)
+
+
+def hide_earlier_team_history(viewer: Viewer, entry: DeletedCertificate) -> DeletedCertificate:
+    """Omit the time and the actor of a deletion that the audit log hides, because it precedes the viewer's team."""
+    if viewer.sees_all or entry.deletion is None:
+        return entry
+    team = current_services().access.identities.get(ObjectKind.TEAM, entry.id.owner)
+    return entry if team.includes_time(from_unix_milliseconds(entry.deletion.at)) else replace(entry, deletion=None)
 
 
 def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate | None) -> bool:

@@ -17,7 +17,11 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.approvals import list_visible_queued_requests
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.certificates.deleted import may_restore_certificate, restore_deleted_certificate
+from acme_manager.actions.certificates.deleted import (
+    hide_earlier_team_history,
+    may_restore_certificate,
+    restore_deleted_certificate,
+)
 from acme_manager.actions.certificates.details import (
     PEM_CONTENT_TYPE,
     StoredChainAndVersions,
@@ -421,7 +425,7 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
         entries = await current_services().certificates.deleted.find_restorable(stored_id, viewer.read_access)
         if not entries:
             return None
-        deletion = entries[0].deletion
+        deletion = hide_earlier_team_history(viewer, entries[0]).deletion
         return RestorableCertificate(
             certificate=entries[0].certificate,
             deletion_id=entries[0].deletion_id,

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import attrs
 import pytest
 
 from acme_manager.config.stored_issuer import IssuerParams, build_issuer_config
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.storage import keys
 from tests.unit.admin_cli.cli import open_cli
+from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.issuer_settings import CA, DNS, send
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.world import ALICE, FixedClock, certificate_params
 from tests.unit.web.browser import administrator
 
 SAME_CA = CA | {"restricted": True}
@@ -189,3 +193,19 @@ async def test_existing_team_inherits_on_the_command_line():
         for command in ("create games", "delete games --yes", "create games", "update games --inherit"):
             await cli.run(f"team {command}")
         assert cli.scene.services.access.identities.get(ObjectKind.TEAM, "games").inherits
+
+
+async def test_successor_learns_who_revoked_a_certificate_only_after_a_confirmation(monkeypatch):
+    async with open_audited() as api:
+        await api.world.certificates.request(ALICE, certificate_params(name="www"))
+        await send(api, "DELETE /certificate/www?owner=alice&revoke=true", 204)
+        await delete_team_of_alice(api)
+        later = FixedClock().now() + timedelta(seconds=1)
+        monkeypatch.setattr(FixedClock, "now", lambda _clock: later)
+        for inherit in ("false", "true"):
+            await send(api, f"PUT /team/alice?inherit={inherit}", 204, {})
+            response = await api.client.get("/api/v1/certificates/deleted", headers=api.token(Scope.READ))
+            [for_team] = await response.get_json()
+            [for_administrator] = await send(api, "GET /certificates/deleted?owner=alice", 200)
+            assert for_administrator["deleted_by"]
+            assert bool(for_team["deleted_by"]) == (inherit == "true")

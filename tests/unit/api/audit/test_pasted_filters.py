@@ -74,6 +74,7 @@ async def test_export_warns_of_mistyped_filters() -> None:
     notices = {
         "since=2026-02-01T00:00:00Z&until=2026-01-01T00:00:00Z": "ends before",
         "action=certificate.revoked": "Did you mean 'certificate.revoke'?",
+        "through=2020-01-01": "since, until",
         "actr=anna": "unknown query parameter",
     }
     async with open_audited() as api:
