@@ -233,6 +233,7 @@ async def _read_account(request: VerifiedAcmeRequest, id: str) -> Response:
 @require_signature
 async def _update_account(request: VerifiedAcmeRequest, id: str) -> Response:
     _build_account_response(request, id)  # raises if the URL belongs to another account
+    current_request().set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=id))
     updated_account = await AcmeAccountActions(current_acme_server()).update_account(request)
     before, after = (
         {"status": account.status.value, "contact": account.contact}

@@ -19,6 +19,7 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationKind,
     BulkOperationState,
 )
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
@@ -284,6 +285,7 @@ async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
 
 
 async def _change_operation_state(operation_id: str, state: BulkOperationState) -> Response:
+    current_request().set_audit_subject(Ref(kind=ObjectKind.BULK_OPERATION, name=operation_id))
     return json_response(
         await build_bulk_operation_response(await current_services().operations.change_state(operation_id, state))
     )

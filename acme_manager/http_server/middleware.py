@@ -238,7 +238,7 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         texts.update(describe_refused_target(request, action, texts["owner"]))
     if action in {REFUSED_TOKEN_ACTION, DENIED_READ_ACTION}:
         texts["detail"] = f"{request.method} {request.path}"
-    subject = _choose_audit_subject(request, action, texts.pop("target", ""))
+    subject = _choose_audit_subject(request, action, status, texts.pop("target", ""))
     redact = functools.partial(redact_request_credentials, request=request, tokens=services.access.tokens)
     return services.audit.build_entry(
         subject=request.resolve_audit_subject(subject, services.audit.subjects),
@@ -248,12 +248,18 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
     )
 
 
-def _choose_audit_subject(request: ApiRequest, action: str, refused_target: str) -> AuditSubject:
+def _choose_audit_subject(request: ApiRequest, action: str, status: int, refused_target: str) -> AuditSubject:
     if action == REFUSED_TOKEN_ACTION:
         return Ref(kind=ObjectKind.TOKEN, name=request.refused_token_id)
     if action == DENIED_READ_ACTION and not request.path.startswith("/api/"):
         return Ref(kind=ObjectKind.REQUEST_TARGET, name=request.path)  # a page is denied as a whole
-    return request.audit_subject or build_requested_subject(action, refused_target or _get_target_in_url(request))
+    if request.audit_subject is not None:
+        return request.audit_subject
+    target = refused_target or _get_target_in_url(request)
+    if status >= HTTPStatus.BAD_REQUEST:
+        return build_requested_subject(action, target)
+    # The access matrix fails for a write that succeeds with a mere request target.
+    return Ref(kind=ObjectKind.CERTIFICATE if request.certificate_names else ObjectKind.REQUEST_TARGET, name=target)
 
 
 def _get_target_in_url(request: ApiRequest) -> str:

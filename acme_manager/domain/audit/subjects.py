@@ -45,7 +45,7 @@ def build_owned_subject(kind: ObjectKind, owner: str, name: str) -> Ref:
 
 
 def build_requested_subject(action: str, target: str) -> Ref:
-    """Return the subject of a request whose route has named none. `target` is from the request's URL or parameters."""
+    """Return the subject of a request that failed before it had a subject. `target` is from the URL or parameters."""
     group_kind = _KIND_BY_ACTION_OR_GROUP.get(action.partition(".")[0], ObjectKind.REQUEST_TARGET)
     kind = _KIND_BY_ACTION_OR_GROUP.get(action, group_kind)
     owner, slash, name = target.partition("/")

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import acme_manager
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.text import format_audit_title
 
 _ACTION = re.compile(r"[a-z_]+\.[a-z_]+|login|logout")
 _CARRIER = re.compile(r"action$|audit|record|runs_on_leader|form_handler|^run$", re.IGNORECASE)
@@ -49,3 +51,10 @@ def test_every_audit_action_has_a_label_and_every_label_is_used() -> None:
     has_candidate = re.compile(f'"({_ACTION.pattern})"').search  # parsing every module would take seconds
     used = {action for source in filter(has_candidate, sources) for action in find_actions(source)}
     assert used - {"audit.verify"} == AUDIT_ACTIONS.keys()  # the last row of an export is not in the log
+
+
+def test_title_of_a_refused_action_never_says_that_it_happened() -> None:
+    titles = {name: format_audit_title(AuditRecord(at=0, actor="", action=name, status=403)) for name in AUDIT_ACTIONS}
+    assert [title for title in titles.values() if not title.startswith(("Tried to ", "Failed to "))] == []
+    assert titles["team.change"] == "Tried to create or edit a team"
+    assert format_audit_title(AuditRecord(at=0, actor="", action="token.revoke", status=200)) == "Revoked a token"

@@ -67,13 +67,6 @@ async def test_invalid_request_is_not_shown_as_denied() -> None:
         assert all("Tried to request a certificate" in row for row in (forbidden, invalid))
 
 
-def test_title_of_a_refused_action_never_says_that_it_happened() -> None:
-    titles = {name: format_audit_title(AuditRecord(at=0, actor="", action=name, status=403)) for name in AUDIT_ACTIONS}
-    assert [title for title in titles.values() if not title.startswith(("Tried to ", "Failed to "))] == []
-    assert titles["team.change"] == "Tried to create or edit a team"
-    assert format_audit_title(AuditRecord(at=0, actor="", action="token.revoke", status=200)) == "Revoked a token"
-
-
 def test_title_of_an_accepted_renewal_does_not_say_that_the_order_succeeded() -> None:
     for status, title in ((202, "Requested a renewal"), (200, "Renewed a certificate")):
         assert format_audit_title(AuditRecord(at=0, actor="", action="certificate.renew", status=status)) == title
@@ -190,11 +183,14 @@ async def test_audit_chain_can_be_verified() -> None:
         assert end in (await admin.get("audit-csv")).body.splitlines()[-1]
 
 
-async def test_every_event_filter_matches_an_action() -> None:
+async def test_event_filters_match_the_groups_of_actions() -> None:
     async with open_api() as api:
         options = (await (await administrator(api)).get("audit")).id("in-action").all("option")
     prefixes = {action.partition(".")[0] for action in AUDIT_ACTIONS}
-    assert {option["value"] for option in options} - prefixes == {"", "changes", "deletions"}
+    filters = {option["value"] for option in options}
+    assert filters - prefixes == {"", "changes", "deletions"}
+    minor_groups = {"audit", "checklist", "dns", "logout", "notification"}
+    assert prefixes - filters == minor_groups, "add the new group to _EVENT_FILTER_OPTIONS"
 
 
 async def test_entries_link_to_existing_certificates_and_offer_restore_by_scope() -> None:
