@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 _MAX_TIMEOUT_SECONDS = 86400
 # The options that limit what a command acts on. Options made with `list_option` refuse empty values themselves.
-_SELECTING_OPTIONS = frozenset({"--owner", "--issuer", "--serial", "--serial-file", "--file", "--plan"})
+_SELECTING_OPTIONS = frozenset(
+    {"--owner", "--issuer", "--serial", "--serial-file", "--file", "--plan", "--deletion-id"}
+)
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 
