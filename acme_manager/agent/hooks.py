@@ -108,11 +108,10 @@ class HookRunner:
                 self.context.state_file.state.deliveries, faults, serving_other_certificate
             )
         )
-        advice = "; check the service's log, and that its configuration uses the new file"
         return {
             identity: (
-                f"{deployment.why}{advice if identity in serving_other_certificate else ''}; post_cmd_run is retried "
-                f"after {datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
+                f"{_add_log_advice(deployment.why) if identity in serving_other_certificate else deployment.why}; "
+                f"post_cmd_run is retried after {datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
             )
             for identity, deployment in self.context.state_file.state.deliveries.items()
             if not deployment.served
@@ -367,3 +366,9 @@ def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context
     return not all(
         delivery.stage is DeliveryStage.SERVED and delivery.version == entry.fingerprint for delivery in deliveries
     )
+
+
+def _add_log_advice(fault: str) -> str:
+    """Return a fault with advice to check the service's log, unless verification has given that advice already."""
+    advice = "check the service's log"
+    return fault if advice in fault else f"{fault}; {advice}, and that its configuration uses the new file"

@@ -94,6 +94,14 @@ def machine(host: Host, monkeypatch: pytest.MonkeyPatch) -> Machine:
     return machine
 
 
+async def test_failure_with_a_pending_command_retry_gives_its_advice_once(machine: Machine) -> None:
+    await machine.start_services(cmd_enabled=True, post_cmd_run="true")
+    await machine.renew_and_reload_web()
+    [problem] = (await machine.host.run()).problems
+    assert "post_cmd_run is retried" in problem
+    assert problem.count("check the service's log") == 1
+
+
 async def test_failure_on_an_uncommon_port_ends_only_with_a_good_answer(machine: Machine, monkeypatch) -> None:
     await machine.start_services()
     await machine.renew_and_reload_web()
