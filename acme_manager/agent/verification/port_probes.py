@@ -22,7 +22,7 @@ from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefus
 from acme_manager.tls_probe.target import ProbeTarget
 
 _PROBE_TIMEOUT_SECONDS = 10.0
-_SLOW_PROBE_SECONDS = 3.0  # after such a probe without an answer, the port's other names wait for the next run
+_SLOW_PROBE_SECONDS = 3.0  # after such a probe without an answer, the port's other names wait for the next update
 _HANDSHAKES_PER_SHARED_SOCKET = 10  # all handshakes miss one of two processes once in a million times
 _MAX_HANDSHAKES_PER_SHARED_PORT = 100  # for one name
 _ROUTINE_PROBES_PER_WEB_PORT = 100  # in each run; other services limit the rate of connections, and get one probe
@@ -37,6 +37,7 @@ class PortResponse(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     handshake_refused: bool = False  # another name may still be accepted
     unanswered: bool = False  # the port may serve any certificate
+    timed_out: bool = False  # unanswered after a long wait
     at: float = -math.inf  # when the probe started, by Trio's clock
     versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
     repeats: int = 1  # consecutive probes with this response
@@ -59,6 +60,11 @@ class PortProbes:
     def leaves_by_name(self) -> Mapping[str, Sequence[LeafCertificate]]:
         """The certificates for each name that got any."""
         return {name: response.leaves for name, response in self.responses.items() if response.leaves}
+
+    @property
+    def has_unconfirmed_timeout(self) -> bool:
+        """Whether a probe has timed out, and was not repeated yet."""
+        return any(response.timed_out and response.repeats == 1 for response in self.responses.values())
 
     def select_names(
         self, names: Sequence[str], installed: InstalledCertificateIndex, expected: Collection[str]
@@ -128,11 +134,12 @@ class PortProbes:
         response = await self._probe_all_processes(name, installed)
         self.responses[name] = replace(
             response,
+            timed_out=response.unanswered and trio.current_time() - started >= _SLOW_PROBE_SECONDS,
             at=started,
             versions=installed.get_fingerprints(_find_concerned_certificates(response, name, installed)),
             repeats=previous.repeats + 1 if previous.leaves == response.leaves else 1,
         )
-        return not response.unanswered or trio.current_time() - started < _SLOW_PROBE_SECONDS
+        return not self.responses[name].timed_out
 
     async def _probe_all_processes(self, name: str, installed: InstalledCertificateIndex) -> PortResponse:
         """Return the worst response of the processes at an address. Only repeated handshakes reach all of them."""

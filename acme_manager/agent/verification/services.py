@@ -131,9 +131,7 @@ class LocalServiceProber:
         )
         self._probes = {(probes.listener.service, probes.listener.endpoint): probes for probes in prepared if probes}
         with trio.move_on_at(deadline):
-            await map_concurrently(
-                partial(self._probe_port, installed), list(self._probes.values()), max_concurrency=_MAX_CONCURRENCY
-            )
+            await self._probe_ports(installed, list(self._probes.values()))
         observations = self._evaluate_responses(installed, await self._validate_other_certificates(installed))
         self.outdated_identities = frozenset(
             identity
@@ -313,11 +311,24 @@ class LocalServiceProber:
         probes.select_names(names, installed, expected)
         return probes
 
+    async def _probe_ports(self, installed: InstalledCertificateIndex, ports: Sequence[PortProbes]) -> None:
+        """Probe ports concurrently. Then retry, one at a time, those that timed out although their service answers.
+
+        The other probes may have caused the timeout: Dovecot starts one process at a time, which accepts one connection
+        from the first port that has any. On a busy host, the last port waits until the other ports are idle.
+        """
+        await map_concurrently(partial(self._probe_port, installed), ports, max_concurrency=_MAX_CONCURRENCY)
+        answering_services = {probes.listener.service for probes in ports if probes.leaves_by_name}
+        for probes in ports:
+            if probes.has_unconfirmed_timeout and probes.listener.service in answering_services:
+                await self._probe_port(installed, probes)
+
     async def _probe_port(self, installed: InstalledCertificateIndex, probes: PortProbes) -> None:
         listener = probes.listener
         await probes.update(installed)
-        if probes.responses and not (probes.leaves_by_name or _is_well_known_tls_port(listener.port)):
-            self._protocols[listener.service, listener.endpoint] = listener.processes, None  # the port has no TLS
+        if probes.responses and not _is_well_known_tls_port(listener.port):
+            protocol = probes.target.protocol if probes.leaves_by_name else None  # None: the port has no TLS
+            self._protocols[listener.service, listener.endpoint] = listener.processes, protocol
 
     async def _detect_starttls_protocol(self, listener: TcpListener) -> str | None:
         """Return the listener's STARTTLS protocol, "" for direct TLS, or None if it must not be probed."""

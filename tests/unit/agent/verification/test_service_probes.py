@@ -346,6 +346,46 @@ async def test_wildcard_without_a_known_site_says_what_was_verified(host: Host) 
     assert "for names without a site of their own. No site below *.example.test was verified" in text
 
 
+async def test_port_that_times_out_behind_another_port_is_probed_again(host: Host, monkeypatch, autojump_clock) -> None:
+    """Under load, Dovecot accepts no connection on port 993 while connections wait on port 143."""
+    certificate = named(SHOP)
+    busy_until = 0.0
+
+    async def prefer_first_port(target: ProbeTarget, *arguments: str) -> LeafCertificate:
+        nonlocal busy_until
+        if target.port == 143:
+            busy_until = trio.current_time() + 3
+        await trio.sleep(2)
+        if target.port == 993 and trio.current_time() < busy_until:
+            await trio.sleep_forever()
+        return await host.probe(target, *arguments)
+
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", prefer_first_port)
+    host.serve(DOVECOT, 143, **{"": certificate})
+    host.serve(DOVECOT, 993, **{"": certificate})
+    host.sights.record_file_read(DOVECOT, "ours")
+    assert await conclude(host, certificate) == ("deployed", "")
+
+
+@pytest.mark.parametrize(("neighbor", "expected_attempts"), [(DOVECOT, 3), (NGINX, 2)])
+async def test_hanging_port_gets_at_most_one_extra_probe(
+    host, monkeypatch, autojump_clock, neighbor, expected_attempts
+):
+    async def hang_on_second_port(target: ProbeTarget, *arguments: str) -> LeafCertificate:
+        served = await host.probe(target, *arguments)
+        if target.port == 993:
+            await trio.sleep_forever()
+        return served
+
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", hang_on_second_port)
+    host.serve(neighbor, 143, **{"": SHOP_RSA})
+    host.serve(DOVECOT, 993, **{"": SHOP_RSA})
+    host.sights.record_file_read(DOVECOT, "ours")
+    for _ in range(2):
+        assert (await conclude(host, SHOP_RSA))[0] == "not verified"
+    assert host.probes.count((993, "")) == expected_attempts
+
+
 async def test_service_that_uses_the_files_and_has_never_answered_is_not_verified(host: Host) -> None:
     host.serve(NGINX, 443, **{"": SHOP_RSA})
     host.serve(DOVECOT, 993, **{"": TlsUnavailable("no answer within 5 s")})
