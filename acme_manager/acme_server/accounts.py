@@ -235,7 +235,8 @@ class AcmeClientAccountStore:
         self._references = deps.references
         self._by_token = deps.references.follow(Relation.ACCOUNT_BOUND_TO_TOKEN)
 
-    def _get_account(self, account_id: str) -> AcmeAccount | None:
+    def get_cached_account(self, account_id: str) -> AcmeAccount | None:
+        """Return an account from the shared map, without reading storage."""
         record = self._records.table.get(account_id)
         return record if isinstance(record, AcmeAccount) else None
 
@@ -245,12 +246,12 @@ class AcmeClientAccountStore:
 
     def get_creation_time(self, account_id: str) -> int:
         """Return an account's `created_at`; 0 if the account is unknown."""
-        account = self._get_account(account_id)
+        account = self.get_cached_account(account_id)
         return 0 if account is None else account.created_at
 
     def list_active_accounts(self, token_id: str) -> list[AcmeAccount]:
         """Return a token's accounts that are neither deactivated nor ended, the latest first."""
-        accounts = filter(None, map(self._get_account, self.get_accounts_of_token(token_id)))
+        accounts = filter(None, map(self.get_cached_account, self.get_accounts_of_token(token_id)))
         return sorted(filter(self._is_active, accounts), key=lambda account: -account.created_at)
 
     async def summarize_accounts(self, account_ids: Sequence[str]) -> list[AcmeAccountSummary]:
@@ -265,7 +266,7 @@ class AcmeClientAccountStore:
                 is_active=self._is_active(account),
                 certificates=await self._references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account.id),
             )
-            async for account in CooperativeIterator(filter(None, map(self._get_account, account_ids)))
+            async for account in CooperativeIterator(filter(None, map(self.get_cached_account, account_ids)))
         ]
 
     def _is_active(self, account: AcmeAccount) -> bool:
@@ -276,7 +277,7 @@ class AcmeClientAccountStore:
 
     def get_account_token_id(self, account_id: str) -> str:
         """Return the ID of an account's token, or an empty string if there is none."""
-        account = self._get_account(account_id)
+        account = self.get_cached_account(account_id)
         return "" if account is None else account.token
 
     async def find_by_id(self, account_id: str, *, from_storage: bool = False) -> AcmeAccount | None:
@@ -286,7 +287,7 @@ class AcmeClientAccountStore:
         """
         if not _ACCOUNT_ID_PATTERN.fullmatch(account_id):
             return None
-        cached = self._get_account(account_id) or self.pending.get(account_id)
+        cached = self.get_cached_account(account_id) or self.pending.get(account_id)
         if cached is not None and not from_storage:
             return cached
         record = await self._read_record(account_id)  # a leader of an earlier release doesn't share all accounts
@@ -363,7 +364,7 @@ class AcmeClientAccountStore:
             return None
         if isinstance(record, _AccountKeyAlias):
             knows_all_accounts = self._records.is_complete and not self._records.synchronizer.needs_comparison
-            return None if knows_all_accounts and self._get_account(record.account) is None else record
+            return None if knows_all_accounts and self.get_cached_account(record.account) is None else record
         if self._is_active(record):  # also without a certificate: its client may order again
             return replace(record, ended_at=0)
         if not record.ended_at:

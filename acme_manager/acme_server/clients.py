@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from typing_extensions import override
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.orders import AcmeOrderTable
-from acme_manager.acme_server.records import AcmeAccountStatus, LastKnownCaMetadata
+from acme_manager.acme_server.problems import AcmeProblem
+from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus, LastKnownCaMetadata
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
+from acme_manager.errors import Unavailable
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
@@ -41,6 +44,17 @@ class AcmeClientRegistry(AcmeClientAdministration):
         self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
         self.ca_metadata = deps.collections.open(ACME_CA_METADATA)
+        self.authorize_account: Callable[[AcmeAccount], Token] | None = None  # the ACME server sets its own check
+
+    @override
+    def find_effective_token(self, account_id: str) -> Token | None:
+        account = self.accounts.get_cached_account(account_id)
+        if account is None or self.authorize_account is None or not self._settings.config.acme_server.url:
+            return None
+        try:
+            return self.authorize_account(account)
+        except (AcmeProblem, Unavailable):
+            return None
 
     @override
     async def list_accounts(self, account_ids: Sequence[str]) -> Sequence[AcmeAccountSummary]:

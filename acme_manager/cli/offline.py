@@ -28,7 +28,7 @@ async def show_cleanup(config: Config, flags: Flags, _flag_value: bool) -> None:
     """Print what a cleanup would do, and the totals. Raises StorageUnavailable, StorageDenied.
 
     Needs storage, but not the cluster. The dry run therefore doesn't know which certificates were revoked by earlier
-    cycles, are used by hosts, or are being processed.
+    cycles, are in use, or are being processed.
     """
     from acme_manager.domain.certificates.cleanup import CleanupAction, CleanupDecision
     from acme_manager.services.certificates.cleanup import (
@@ -38,8 +38,12 @@ async def show_cleanup(config: Config, flags: Flags, _flag_value: bool) -> None:
         build_cleanup_line,
         cleanup_rules_from_flags,
     )
+    from acme_manager.services.impact.model import VersionUsage
 
     totals = CleanupReport(limit=0)
+
+    async def assume_unused(_id: object) -> VersionUsage:
+        return VersionUsage()
 
     async def print_cleanup_decisions(secret: ScannedSecret, decisions: list[CleanupDecision]) -> None:
         await totals.found(secret, decisions)
@@ -54,7 +58,7 @@ async def show_cleanup(config: Config, flags: Flags, _flag_value: bool) -> None:
             clock=SystemClock(),
             get_rules=lambda: cleanup_rules_from_flags(flags, config.issuers),
             is_revoked=lambda _serial, _issuers: False,
-            get_deployed_versions=lambda _id: frozenset(),
+            find_usage=assume_unused,
             certificate_prefix=config.vault.certificate_prefix,
             token_prefix=config.vault.token_prefix,
         )

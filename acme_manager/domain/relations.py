@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from typing import Protocol, TypeVar
 
 import attrs
 
+from acme_manager.domain.access.patterns import escape_glob_pattern
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 
@@ -61,8 +62,23 @@ class Relation(enum.Enum):
     SETTING_NAMES_DNS_CREDENTIALS = enum.auto()
 
 
-References = Mapping[Relation, Callable[[str, T], Iterable[str]]]
+class NameCollection(Protocol):
+    """A collection of names. A single string fails the type check, because its `__contains__` takes only strings."""
+
+    def __iter__(self) -> Iterator[str]: ...
+
+    def __contains__(self, name: object, /) -> bool: ...
+
+
+References = Mapping[Relation, Callable[[str, T], NameCollection | Iterator[str]]]
 """For each relation, a function that returns the names to which a key and its record refer. Empty names are skipped."""
+
+
+def get_indexed_name(relation: Relation, name: str) -> str:
+    """Return an object's name as a relation has it. Allowed issuers are patterns, which ignore case."""
+    if relation in {Relation.TEAM_LIMITED_TO_ISSUER, Relation.TOKEN_LIMITED_TO_ISSUER}:
+        return escape_glob_pattern(name).lower()
+    return name
 
 
 @attrs.frozen
@@ -91,7 +107,9 @@ TOKEN_REFERENCES: References[Token] = {
     Relation.TOKEN_BOUND_TO_CERTIFICATE: (  # by key and by UID
         lambda _key, token: (name for binding in token.bindings for name in (binding.key, binding.uid))
     ),
-    Relation.TOKEN_LIMITED_TO_ISSUER: lambda _key, token: () if token.has_copied_patterns else token.issuers,
+    Relation.TOKEN_LIMITED_TO_ISSUER: (
+        lambda _key, token: () if token.has_copied_patterns else map(str.lower, token.issuers)
+    ),
     Relation.TOKEN_OBTAINED_BY_USER: (
         lambda _key, token: map(str.casefold, (token.creator, *token.provenance.enrolled_by))
     ),

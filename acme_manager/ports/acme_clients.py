@@ -8,6 +8,7 @@ from typing import Protocol
 import msgspec
 
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.token import Token
 
 
 class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +21,11 @@ class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):
     client: str
     is_active: bool
     certificates: Sequence[str]
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a client needs the account to renew a certificate."""
+        return self.is_active and bool(self.certificates)
 
 
 class AcmeClientQueries(Protocol):
@@ -39,6 +45,9 @@ class AcmeClientQueries(Protocol):
 
     def get_account_token_id(self, account_id: str) -> str:
         """Return the ID of an account's token, or an empty string if the account has none."""
+
+    def find_effective_token(self, account_id: str) -> Token | None:
+        """Return the token that authorizes an account's orders; None if the account can't order."""
 
     def is_client_disconnected(self, order_id: str) -> bool:
         """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""

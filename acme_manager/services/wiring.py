@@ -383,7 +383,7 @@ def make_services(
         metadata_changes=BulkMetadataChanges(
             operations=operations, certificates=lifecycle.actions, moves=moves, impact=impact
         ),
-        cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
+        cleanup=build_storage_cleanup(deps, revocations.revoker, impact, audit),
         dismissed_checklist_steps=DismissedChecklistSteps(deps),
         preflight=preflight,
         renewal_previewer=RenewalPreviewer(

@@ -8,6 +8,7 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.access.restrictions import lists_issuer_literally
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import Conflict
 from acme_manager.http_server.requests.request import current_services
@@ -60,22 +61,25 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
         identity = access.identities.plan_successor(ObjectKind.ISSUER, name, issuer) or identity
     if identity.inherits:
         return ""
+    deps = access.teams.deps
+    deps.state.require_loaded()
+    limited_tokens = await deps.references.find_records(Relation.TOKEN_LIMITED_TO_ISSUER, name, deps.state.tokens)
     tokens = [
         f"{token.username}/{token.token_name or token.id}"
-        async for token in CooperativeIterator(access.tokens.list_tokens())
+        async for token in CooperativeIterator(limited_tokens)
         if not token.was_issued_to_host  # such a token only downloads, which needs no grant
         and lists_issuer_literally(token.provenance.granted_issuers, name)
         and not identity.accepts(token.provenance.issuer_uids)
     ]
     teams = [
         owner
-        async for owner, team in CooperativeIterator(access.teams.list_teams().items())
-        if lists_issuer_literally(team.issuers, name) and not identity.accepts(team.issuer_uids or ())
+        async for owner in CooperativeIterator(await deps.references.find_keys(Relation.TEAM_LIMITED_TO_ISSUER, name))
+        if not identity.accepts(deps.state.get_team(owner).issuer_uids or ())
     ]
     decisions = [
         f"{request.name} for {request.owner}"
-        async for request in CooperativeIterator(access.approvals.list_stored_requests())
-        if request.issuer == name and not all(identity.accepts(decision.uids) for decision in request.decisions)
+        async for request in CooperativeIterator(await access.approvals.list_requests_for_issuer(name))
+        if not all(identity.accepts(decision.uids) for decision in request.decisions)
     ]
     grants = _format_lists({"tokens": tokens, "teams": teams, "approvals": decisions})
     if not grants:

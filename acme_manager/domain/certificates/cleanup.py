@@ -87,11 +87,13 @@ def plan_version_cleanup(
     revoked_serials: AbstractSet[str] = frozenset(),
     served_serials: AbstractSet[str] = frozenset(),
     is_deployed: bool = False,
+    missing_evidence: str = "",
 ) -> list[CleanupDecision]:
     """Return a decision for each version that is not destroyed yet, oldest first, or one for the whole secret.
 
     `history` is oldest first. `revoked_serials` were revoked by earlier runs. `served_serials` are in use although the
     newest version of this secret has another certificate. `is_deployed` means that a host reports any version.
+    `missing_evidence` says why other versions may be in use too. No superseded version is revoked then.
     """
     foreign_version = next((version for version in history if version.foreign), None)
     if foreign_version is not None:
@@ -121,6 +123,7 @@ def plan_version_cleanup(
             decision = _decide_superseded_version_cleanup(
                 version, version.content, rules, now, revoked_serials, served_serials
             )
+            decision = _skip_revocation_without_evidence(decision, missing_evidence)
         if version.content is not None:
             decision = replace(decision, serial=version.content.serial)
         if decision.action is CleanupAction.REVOKE:
@@ -128,6 +131,13 @@ def plan_version_cleanup(
             served_serials = served_serials | {decision.serial}
         decisions.append(decision)
     return decisions
+
+
+def _skip_revocation_without_evidence(decision: CleanupDecision, missing_evidence: str) -> CleanupDecision:
+    if decision.action is not CleanupAction.REVOKE or not missing_evidence:
+        return decision
+    reason = f"may be in use, because {missing_evidence}; it is removed when it expires"
+    return replace(decision, action=CleanupAction.SKIP, reason=reason)
 
 
 def find_serials_used_by_acme_clients(contents: Iterable[VersionedCertificate]) -> AbstractSet[str]:

@@ -91,6 +91,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
 | 28 | certificates have a `uid`, and host tokens list these UIDs; older leaders would drop both |
 | 28 | downloads have the UID of their certificate; older leaders would drop the UID |
+| 28 | a certificate has more than three recorded callers; older leaders would drop the other callers |
 | 28 | tokens have `installs`; older nodes would let such a token change these certificates |
 | 28 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 28 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
@@ -162,6 +163,7 @@ OBJECT_IDENTITIES = 28
 AUDIT_SUBJECTS = 28
 STORAGE_GENERATIONS = 28
 TOKEN_INSTALLS = 28
+CALLERS_PER_PROGRAM = 28
 NEWEST = 28
 
 RECORD_OWNER = ".acme-manager"

@@ -91,7 +91,7 @@ class ObtainedCredentials:
     def ids_in_use(self) -> list[str]:
         """The IDs of the tokens and ACME accounts that are in use, or whose usage is unknown."""
         token_ids = [reviewed.token.id for reviewed in self.tokens if reviewed.is_in_use or reviewed.is_usage_unknown]
-        return [*token_ids, *(account.id for account in self.accounts if account.certificates)]
+        return [*token_ids, *(account.id for account in self.accounts if account.is_in_use)]
 
 
 @attrs.frozen(kw_only=True)

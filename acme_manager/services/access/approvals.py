@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
@@ -32,7 +33,7 @@ from acme_manager.errors import (
     NameNotAllowed,
     NotFound,
 )
-from acme_manager.services.access.approval_store import ApprovalStore
+from acme_manager.services.access.approval_store import APPROVALS, ApprovalStore
 from acme_manager.services.access.pending_approvals import PendingApprovalIndex
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -137,9 +138,10 @@ class Approvals:
         requests = [self._with_current_teams(request) for request in self._store.iter_requests(owner)]
         return sorted(requests, key=_OLDEST_FIRST)
 
-    def list_stored_requests(self) -> Sequence[ApprovalRequest]:
-        """Return the requests with an issuer, including the decisions that ended with a team or an issuer."""
-        return self._store.list_stored_requests()
+    async def list_requests_for_issuer(self, issuer: str) -> Sequence[ApprovalRequest]:
+        """Return the requests for an issuer, including the decisions that ended with a team or an issuer."""
+        table = self._deps.collections.open(APPROVALS).table
+        return await self._deps.references.find_records(Relation.APPROVAL_FOR_ISSUER, issuer, table)
 
     async def list_all_requests(self) -> Sequence[ApprovalRequest]:
         """Return the requests of all owners, oldest first, and let other tasks run meanwhile."""

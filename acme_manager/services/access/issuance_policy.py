@@ -111,15 +111,23 @@ class CertificateAuthorizer:
         return issuer
 
     def may_request_again(self, caller: Token, certificate: Certificate) -> bool:
-        """Return True if a token could request a certificate again after its deletion. Approvals are not checked."""
+        """Return True if a token could request a certificate again after its deletion."""
         try:
             reject_installed_certificate(caller, certificate.key)
             check_token_restrictions(caller, certificate.issuer, certificate.identifiers)
             self._check_issuer_allowed(caller, certificate.owner, certificate.issuer)
         except (NameNotAllowed, InvalidRequest):
             return False
-        # A name outside the team's patterns is allowed only while the owner still has a certificate for it.
-        disallowed_names = list_disallowed_names(self._get_team(certificate.owner).names, certificate.identifiers)
+        owner = certificate.owner
+        team = self._get_team(owner)
+        _, certificate_count = self.deps.state.certificates.page_of_owner(owner, slice(0))
+        if 0 < team.most_certificates < certificate_count or self.get_reached_deletion_limit(owner) is not None:
+            return False
+        # An unapproved name, or a name outside the team's patterns, is allowed only while the owner still has it.
+        names = (identifier.value for identifier in certificate.identifiers)
+        if any(self.approvals.will_need_approval(owner, certificate.issuer, name, {}) for name in names):
+            return False
+        disallowed_names = list_disallowed_names(team.names, certificate.identifiers)
         return Scope.CREATE.is_granted_by(caller.scope) and not disallowed_names
 
     def may_use_issuer(self, caller: Token, issuer: str) -> bool:

@@ -41,7 +41,7 @@ TEAMS = Declaration[Team](
     layout=RecordPerKey(None),
     sharing=ShareValues(TEAM_PREFIX),
     retention=Retention("Until deleted"),
-    references={Relation.TEAM_LIMITED_TO_ISSUER: lambda _key, team: team.issuers},
+    references={Relation.TEAM_LIMITED_TO_ISSUER: lambda _key, team: map(str.lower, team.issuers)},
 )
 
 

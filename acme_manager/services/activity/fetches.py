@@ -9,6 +9,7 @@ caller is recorded once in five minutes for each version. The leader stores them
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
@@ -40,7 +41,8 @@ from acme_manager.util.concurrency import CooperativeIterator
 _log = structlog.get_logger(__name__)
 
 FETCHES_ATTRIBUTE = "fetches"
-_MAX_CALLERS_PER_CERTIFICATE = 3
+_MAX_CALLERS_PER_PROGRAM = 3  # so that a fleet of agents displaces no script
+_MAX_CALLERS_PER_CERTIFICATE = 12
 _RECORD_INTERVAL_MS = 300_000  # for the same caller and version
 _STORED_PRECISION_MS = 86_400_000  # so that a client that polls causes few writes
 _RETENTION = timedelta(days=90)
@@ -81,6 +83,11 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
         """The fields that identify the caller."""
         return self.by, self.address, self.program
 
+    @property
+    def program_name(self) -> str:
+        """The program without its version."""
+        return self.program.partition("/")[0]
+
     def predates_issuance(self, issued_at: int) -> bool:
         """Return whether the download was before the certificate issued at that time existed."""
         return self.at + _RECORD_INTERVAL_MS < issued_at
@@ -89,11 +96,19 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
 def _select_latest_callers(
     first: Sequence[CertificateFetch], second: Sequence[CertificateFetch]
 ) -> tuple[CertificateFetch, ...]:
-    """Return the last download of each of the last callers, latest first."""
+    """Return the last download of the last callers with each program, latest first."""
     by_caller: dict[tuple[str, str, str], CertificateFetch] = {}
     for fetch in sorted([*first, *second], key=attrgetter("at"), reverse=True):
         by_caller.setdefault(fetch.caller, fetch)
-    return tuple(by_caller.values())[:_MAX_CALLERS_PER_CERTIFICATE]
+    selected: list[CertificateFetch] = []
+    counts_by_program = Counter[str]()
+    for fetch in by_caller.values():
+        if len(selected) >= _MAX_CALLERS_PER_PROGRAM and fetch.when < selected[0].when - _RETENTION:
+            break
+        counts_by_program[fetch.program_name] += 1
+        if counts_by_program[fetch.program_name] <= _MAX_CALLERS_PER_PROGRAM:
+            selected.append(fetch)
+    return tuple(selected[:_MAX_CALLERS_PER_CERTIFICATE])
 
 
 # By the key of a certificate, or the ID of a token.
@@ -141,8 +156,21 @@ class CertificateFetchLog:
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent
 
     def latest_fetches(self, id: CertificateId) -> Sequence[CertificateFetch]:
-        """Return the last three callers, latest first."""
+        """Return the last callers, latest first."""
         return self._get_own_records(id.key)
+
+    def may_have_dropped_callers(self, id: CertificateId, program_names: Iterable[str]) -> bool:
+        """Return True if downloads that still count fill a certificate's record, or the share of a given program."""
+        since = self._clock.certainly_passed_time() - _RETENTION
+        counts = Counter(fetch.program_name for fetch in self.latest_fetches(id) if fetch.when >= since)
+        if counts.total() >= self._get_max_callers():
+            return True
+        return any(counts[name] >= _MAX_CALLERS_PER_PROGRAM for name in program_names)
+
+    def _get_max_callers(self) -> int:
+        if self._ring.get_data_format() < formats.CALLERS_PER_PROGRAM:
+            return _MAX_CALLERS_PER_PROGRAM
+        return _MAX_CALLERS_PER_CERTIFICATE
 
     def _get_own_records(self, key: str) -> Sequence[CertificateFetch]:
         """Return the records under a key, except for downloads of other certificates that had the key."""
@@ -290,8 +318,8 @@ class CertificateFetchLog:
     def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
         fetch = self._add_version(key, fetch)  # the sender may run an earlier release, or not know the version yet
         recorded = self._get_own_records(key)
-        merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)
-        if merged and self._certificate_or_token_exists(key):
+        merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)[: self._get_max_callers()]
+        if fetch in merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)
             if not recorded or fetch.when - recorded[0].when > _TOKEN_USE_WINDOW:  # storage says "not in use"

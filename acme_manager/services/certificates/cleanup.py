@@ -60,6 +60,7 @@ from acme_manager.services.certificate_store.archive import (
     ArchiveReader,
 )
 from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.impact.model import VersionUsage
 from acme_manager.services.revocation.copies import read_expiries_from_copies
 from acme_manager.services.revocation.revocation import Revoker
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -309,7 +310,7 @@ class CleanupScanner:
     clock: Clock
     get_rules: Callable[[], CleanupRules]
     is_revoked: Callable[[str, Sequence[str]], bool]  # by serial number and issuers; offline commands have no index
-    get_deployed_versions: Callable[[CertificateId], AbstractSet[str]]  # Reports.in_use
+    find_usage: Callable[[CertificateId], Awaitable[VersionUsage]]
     certificate_prefix: str
     token_prefix: str
 
@@ -370,8 +371,8 @@ class CleanupScanner:
                 continue
             certificate = archived.stored.certificate
             serials.add(normalize_serial(certificate.serial))
-            deployed_versions = self.get_deployed_versions(certificate.id)
-            is_deployed = not deployed_versions.isdisjoint({*archived.serials, certificate.fingerprint})
+            usage = await self.find_usage(certificate.id)
+            is_deployed = not usage.identifiers.isdisjoint({*archived.serials, certificate.fingerprint})
             decision = decide_archive_cleanup(archived.retained_until, at, is_deployed=is_deployed)
             id = CertificateId.from_key(certificate.key)
             await on_decisions(ScannedSecret(key=entry.path, id=id, newest=1), [decision])  # written only once
@@ -396,11 +397,12 @@ class CleanupScanner:
         history = [await self._load_version(secret.key, info, read_content=info in infos_to_read) for info in infos]
         if secret.id is not None:
             history = await self._add_known_expiries(secret.id, history, at)
-        in_use = (
+        usage = (
             await self._find_versions_in_use(secret.id, is_at_legacy_path=secret.is_at_legacy_path)
             if infos_to_read and secret.id
-            else frozenset[str]()
+            else VersionUsage()
         )
+        in_use = usage.identifiers
         contents = [version.content for version in history if version.content is not None]
         served = {
             content.serial for content in contents if not in_use.isdisjoint((content.serial, content.fingerprint))
@@ -415,6 +417,7 @@ class CleanupScanner:
             revoked_serials=revoked,
             served_serials=served | (find_serials_used_by_acme_clients(contents) - revoked),
             is_deployed=bool(in_use) and not secret.is_at_legacy_path,
+            missing_evidence=usage.missing_evidence,
         )
         if infos:
             secret = replace(secret, newest=infos[-1].version, was_deleted=infos[-1].deleted)
@@ -477,19 +480,16 @@ class CleanupScanner:
             keeps_key=certificate.reuse_key and bool(stored.private_key),
         )
 
-    async def _find_versions_in_use(self, id: CertificateId, *, is_at_legacy_path: bool) -> AbstractSet[str]:
-        """Return the serials and fingerprints that hosts use; for a legacy path, also the serial at the new path."""
-        served = self.get_deployed_versions(id)
-        value = (
-            (await self.storage.get(keys.build_certificate_path(self.certificate_prefix, id))).value
-            if is_at_legacy_path
-            else None
-        )
-        return (
-            served
-            if value is None
-            else served | {parse_leaf_certificate(stored_certificate_from_json(value).cert).serial}
-        )
+    async def _find_versions_in_use(self, id: CertificateId, *, is_at_legacy_path: bool) -> VersionUsage:
+        """Return the versions that have holders; for a legacy path, also the version at the new path."""
+        usage = await self.find_usage(id)
+        if not is_at_legacy_path:
+            return usage
+        value = (await self.storage.get(keys.build_certificate_path(self.certificate_prefix, id))).value
+        if value is None:
+            return usage
+        serial = parse_leaf_certificate(stored_certificate_from_json(value).cert).serial
+        return replace(usage, identifiers=usage.identifiers | {serial})
 
 
 def _select_versions_to_read(infos: Sequence[SecretVersionInfo], rules: CleanupRules) -> list[SecretVersionInfo]:

@@ -31,6 +31,7 @@ from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.pending_moves import PendingMoves
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.services.certificates.restoration import RestorationService
+from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.revocation.revocation import Revoker
@@ -186,9 +187,7 @@ def _build_leaked_key_tracker(deps: NodeDeps, issuing: IssuanceService) -> Leake
     return tracker
 
 
-def build_storage_cleanup(
-    deps: NodeDeps, revoker: Revoker, reports: HostReportRegistry, audit: AuditLog
-) -> StorageCleanup:
+def build_storage_cleanup(deps: NodeDeps, revoker: Revoker, impact: ImpactAnalyzer, audit: AuditLog) -> StorageCleanup:
     """Create the storage cleanup. It is scheduled only with `-cleanup`; otherwise it is available on demand."""
     context = deps.context
     flags = deps.context.flags
@@ -199,7 +198,7 @@ def build_storage_cleanup(
             clock=context.clock,
             get_rules=lambda: cleanup_rules_from_flags(flags, deps.issuers.names()),
             is_revoked=lambda serial, issuers: deps.state.serials.look_up(serial, issuers).is_revoked,
-            get_deployed_versions=reports.identifiers_in_use,
+            find_usage=impact.find_version_usage,
             certificate_prefix=deps.certificate_prefix,
             token_prefix=deps.token_prefix,
         ),

@@ -24,13 +24,14 @@ from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.impact.effects import EFFECTS, Notice, get_outages
-from acme_manager.services.impact.holders import Holder, HolderFinder
+from acme_manager.services.impact.holders import UNKNOWN_SERIAL, Holder, HolderFinder
 from acme_manager.services.impact.model import (
     AffectedRecords,
     Dependent,
     DependentKind,
     Impact,
     ImpactAction,
+    VersionUsage,
     build_impact,
     build_missing_impact,
 )
@@ -181,6 +182,9 @@ class ImpactAnalyzer:
         incomplete = self.deps.references.list_incomplete_sources(EFFECTS[target_kind])
         if incomplete:
             return f"some records could not be read from storage ({', '.join(incomplete)})"
+        certificate = self.deps.state.certificates.get(object_id) if kind == "certificate" else None
+        if certificate is not None and self.holders.may_miss_api_clients(certificate):
+            return "the server records only the certificate's latest callers"
         gap_end = self._find_gap_end(kind, object_id, token_ids)
         return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
 
@@ -228,6 +232,18 @@ class ImpactAnalyzer:
     async def find_held_serials(self, certificate: Certificate) -> set[str]:
         """Return the serial numbers of the versions of a certificate that hosts and clients have."""
         return {serial for holder in await self.list_holders(certificate) for serial in holder.versions}
+
+    async def find_version_usage(self, certificate_id: CertificateId) -> VersionUsage:
+        """Return which stored versions of an existing or deleted certificate are in use."""
+        certificate = self.deps.state.certificates.get(certificate_id.key) or Certificate(**asdict(certificate_id))
+        missing_evidence = self._describe_missing_evidence("certificate", certificate.key, ())
+        # Some agents report only a fingerprint, which only the stored version can resolve.
+        identifiers = set(self.holders.reports.identifiers_in_use(certificate_id))
+        for holder in await self.list_holders(certificate):
+            identifiers.update(holder.versions)
+            if UNKNOWN_SERIAL in holder.versions and holder.kind is not DependentKind.HOST:
+                missing_evidence = f"the version that {holder.name} has is unknown"
+        return VersionUsage(frozenset(identifiers - {UNKNOWN_SERIAL}), missing_evidence)
 
     async def list_holders(self, certificate: Certificate) -> list[Holder]:
         """Return the hosts and clients that have any version of a certificate."""

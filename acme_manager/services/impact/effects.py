@@ -64,15 +64,39 @@ ACTIONS: Mapping[ObjectKind, Sequence[ImpactAction]] = {
 }
 """The destructive actions on each kind. The effect of an update depends on its values, and is in `updates.py`."""
 
-TEAM_LEFTOVERS: Mapping[Relation, str] = {
-    Relation.CERTIFICATE_OF_TEAM: "certificates",
-    Relation.DELETED_CERTIFICATE_OF_TEAM: "deleted certificates",
-    Relation.PENDING_CSR_OF_TEAM: "pending CSRs",
-    Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM: "reserved DNS credentials",
-    Relation.TOKEN_OF_TEAM: "tokens",
-    Relation.ENDPOINT_OF_TEAM: "endpoints",
+
+@attrs.frozen
+class TeamDependent:
+    """The effect of a team's deletion. `leftover` is the noun for records that can outlive the team, or else None."""
+
+    effect: Effect
+    leftover: str | None
+
+
+_TEAM_DEPENDENTS: Mapping[Relation, TeamDependent] = {
+    Relation.CERTIFICATE_OF_TEAM: TeamDependent(Unaffected(), leftover="certificates"),
+    Relation.DELETED_CERTIFICATE_OF_TEAM: TeamDependent(Unaffected(), leftover="deleted certificates"),
+    Relation.PENDING_CSR_OF_TEAM: TeamDependent(Unaffected(), leftover="pending CSRs"),
+    Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM: TeamDependent(
+        Notice("These DNS credentials stay reserved for the team's name:"), leftover="reserved DNS credentials"
+    ),
+    Relation.TOKEN_OF_TEAM: TeamDependent(
+        Indirect("The impact includes the revocation of the token"), leftover="tokens"
+    ),
+    Relation.ENDPOINT_OF_TEAM: TeamDependent(Unaffected(), leftover="endpoints"),
+    Relation.ACCOUNT_OF_TEAM: TeamDependent(Indirect("The account ends with its token"), leftover=None),
+    Relation.INSTALL_COMMAND_OF_TEAM: TeamDependent(Notice("These install commands are cancelled:"), leftover=None),
+    Relation.APPROVAL_OF_TEAM: TeamDependent(
+        Notice("The team's approvals and approval requests are removed:"), leftover=None
+    ),
+    Relation.APPROVAL_DECIDED_BY_TEAM: TeamDependent(
+        Notice("These requests no longer need the team's approval:"), leftover=None
+    ),
 }
-"""The nouns for the dependents that can outlive a team, and that pass to the next team with its name."""
+TEAM_LEFTOVERS: Mapping[Relation, str] = {
+    relation: dependent.leftover for relation, dependent in _TEAM_DEPENDENTS.items() if dependent.leftover
+}
+"""The nouns for the dependents that pass to the next team with a deleted team's name."""
 
 _REVOKED = Outage("It keeps the revoked certificate, which peers refuse if they check revocation.", is_immediate=True)
 _REVOKED_AT_ENDPOINT = Outage(
@@ -124,8 +148,9 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
         Relation.ACME_CLIENT_HAS_CERTIFICATE: {
             **_LOST_VERSION,
             **dict.fromkeys(_MOVES, Indirect("The move is refused")),
-            _DELETE: attrs.evolve(
-                _CLIENT_WITHOUT_ACCOUNT, recovery="The client orders a new certificate at its next renewal."
+            _DELETE: Outage(
+                "The client may not order the certificate again, so its copy expires.",
+                recovery="The client orders a new certificate at its next renewal.",
             ),
         },
         Relation.API_CLIENT_HAS_CERTIFICATE: {
@@ -160,20 +185,7 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
             Notice("These requests wait for approval, and must be sent again with a valid token:")
         ),
     },
-    ObjectKind.TEAM: {
-        Relation.TOKEN_OF_TEAM: {_DELETE: Indirect("The impact includes the revocation of the token")},
-        Relation.ACCOUNT_OF_TEAM: {_DELETE: Indirect("The account ends with its token")},
-        Relation.CERTIFICATE_OF_TEAM: {_DELETE: Unaffected()},
-        Relation.DELETED_CERTIFICATE_OF_TEAM: {_DELETE: Unaffected()},
-        Relation.ENDPOINT_OF_TEAM: {_DELETE: Unaffected()},
-        Relation.PENDING_CSR_OF_TEAM: {_DELETE: Unaffected()},
-        Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM: {
-            _DELETE: Notice("These DNS credentials stay reserved for the team's name:")
-        },
-        Relation.INSTALL_COMMAND_OF_TEAM: {_DELETE: Notice("These install commands are cancelled:")},
-        Relation.APPROVAL_OF_TEAM: {_DELETE: Notice("The team's approvals and approval requests are removed:")},
-        Relation.APPROVAL_DECIDED_BY_TEAM: {_DELETE: Notice("These requests no longer need the team's approval:")},
-    },
+    ObjectKind.TEAM: {relation: {_DELETE: dependent.effect} for relation, dependent in _TEAM_DEPENDENTS.items()},
     ObjectKind.ISSUER: {
         Relation.SETTING_NAMES_ISSUER: {_DELETE: BLOCKING_SETTINGS},
         Relation.CERTIFICATE_RENEWED_BY_ISSUER: {_DELETE: Indirect("`RenewalComparison` evaluates the renewal")},

@@ -8,6 +8,7 @@ from typing import Protocol
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import normalize_serial
@@ -19,6 +20,7 @@ from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
@@ -97,6 +99,7 @@ class HolderFinder:
     fetches: CertificateFetchLog
     host_access: HostAccessInspector
     authorization: CertificateAuthorizer
+    acme_clients: AcmeClientQueries
     endpoints: MonitoredEndpoints
 
     async def list_holders(self, certificate: Certificate, relation: Relation, now: datetime) -> list[Holder]:
@@ -118,7 +121,9 @@ class HolderFinder:
         self, certificate: Certificate, relation: Relation, key: str, now: datetime
     ) -> Iterator[Holder]:
         if relation is Relation.ACME_CLIENT_HAS_CERTIFICATE:
-            yield build_acme_client_holder(certificate, now)
+            token = self.acme_clients.find_effective_token(certificate.acme_account)
+            orders_again = token is not None and self.authorization.may_request_again(token, certificate)
+            yield replace(build_acme_client_holder(certificate, now), orders_again=orders_again)
         elif relation is Relation.API_CLIENT_HAS_CERTIFICATE:
             yield from self.iter_api_clients(certificate)
         elif relation is Relation.ENDPOINT_SERVES_CERTIFICATE:
@@ -147,12 +152,21 @@ class HolderFinder:
 
     def iter_api_clients(self, certificate: Certificate) -> Iterator[Holder]:
         """Yield the callers that have downloaded a certificate, other than its agents and ACME clients."""
+        for fetch in self._iter_api_downloads(certificate):
+            yield _build_api_client_holder(fetch, certificate)
+
+    def may_miss_api_clients(self, certificate: Certificate) -> bool:
+        """Return True if later callers may have displaced an API client from a certificate's downloads."""
+        program_names = (fetch.program_name for fetch in self._iter_api_downloads(certificate))
+        return self.fetches.may_have_dropped_callers(certificate.id, program_names)
+
+    def _iter_api_downloads(self, certificate: Certificate) -> Iterator[CertificateFetch]:
         holdings = self.reports.list_holdings(certificate)
         for fetch in self.fetches.latest_fetches(certificate.id):
             token_id = fetch.by.removeprefix("token ")
             is_agent = any(token_id in host.senders for host, _ in holdings)
             if not is_agent and not fetch.by.startswith("ACME account"):
-                yield _build_api_client_holder(fetch, certificate)
+                yield fetch
 
     def list_holdings_of_host(
         self, host: HostReport, certificates: ObservableTable[Certificate], now: datetime
@@ -223,7 +237,6 @@ def build_acme_client_holder(certificate: Certificate, now: datetime) -> Holder:
         versions={
             serial: expiry for serial, expiry in _map_serials_to_expiry(certificate).items() if serial in serials
         },
-        orders_again=True,
     )
 
 

@@ -106,6 +106,13 @@ class AffectedRecords(msgspec.Struct, frozen=True):
     is_summary: bool = False  # the sentence belongs in the summary, and is not a warning
 
 
+class VersionUsage(msgspec.Struct, frozen=True):
+    """The serial numbers and fingerprints of the versions in use, and a clause that says why there may be others."""
+
+    identifiers: frozenset[str] = frozenset()
+    missing_evidence: str = ""
+
+
 def build_missing_impact(kind: str, object_id: str) -> Impact:
     """Return the impact of an action on an object that the server does not have."""
     return Impact(kind=kind, id=object_id, exists=False, in_use=False, summary=f"The server has no such {kind}.")

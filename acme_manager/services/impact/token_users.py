@@ -61,7 +61,7 @@ class TokenUserFinder:
 
     async def _list_acme_holders(self, account_ids: Sequence[str]) -> list[Holder]:
         accounts = await self.acme_clients.list_accounts(account_ids)
-        keys = (key for account in accounts if account.is_active for key in account.certificates)
+        keys = (key for account in accounts if account.is_in_use for key in account.certificates)
         certificates = CooperativeIterator(filter(None, map(self.deps.state.certificates.get, keys)))
         return [build_acme_client_holder(certificate, self.deps.clock.now()) async for certificate in certificates]
 

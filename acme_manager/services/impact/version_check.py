@@ -19,6 +19,8 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.versions.check import check_version, read_leaf_names
@@ -27,7 +29,9 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.impact.effects import get_outages
 from acme_manager.services.impact.holders import MonitoredEndpoints
+from acme_manager.services.impact.model import ImpactAction
 from acme_manager.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
@@ -155,7 +159,12 @@ class VersionChecker:
         requested_names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
         hosts = self.reports.list_holdings(certificate)
         names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
-        needs_all_names = bool(hosts or certificate.acme_account or self.fetches.latest_fetches(certificate.id))
+        needs_all_names_by_relation = {
+            Relation.HOST_HAS_CERTIFICATE: bool(hosts),
+            Relation.ACME_CLIENT_HAS_CERTIFICATE: bool(certificate.acme_account),
+            Relation.API_CLIENT_HAS_CERTIFICATE: bool(self.fetches.latest_fetches(certificate.id)),
+            Relation.ENDPOINT_SERVES_CERTIFICATE: False,
+        }
         # Whether the CA adds the same names again shows only in an issued candidate.
         valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names
         # After a wrong version, only the candidate may be valid for an endpoint's name.
@@ -166,8 +175,11 @@ class VersionChecker:
             if is_name_covered(valid_names, status.endpoint.requested_name):
                 names.add(status.endpoint.requested_name)
             else:
-                needs_all_names = True
-        return names | requested_names if needs_all_names else names
+                needs_all_names_by_relation[Relation.ENDPOINT_SERVES_CERTIFICATE] = True
+        for relation in get_outages(ObjectKind.CERTIFICATE, ImpactAction.REVOKE):  # fails for an omitted relation
+            if needs_all_names_by_relation[relation]:
+                names |= requested_names
+        return names
 
 
 def _hash_key(stored: StoredCertificate) -> str:

@@ -32,6 +32,7 @@ def build_impact_analyzer(
         fetches=activity.fetches,
         host_access=host_access,
         authorization=authorization,
+        acme_clients=acme_clients,
         endpoints=version_checker.endpoints,
     )
     return ImpactAnalyzer(

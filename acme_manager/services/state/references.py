@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
-from acme_manager.domain.relations import References, Relation
+from acme_manager.domain.relations import References, Relation, get_indexed_name
 from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -64,7 +64,10 @@ class RelationIndex(Generic[T]):
             if not self._keys_by_name[name]:
                 del self._keys_by_name[name]
         record = self.source.table.get(key)
-        names = () if record is None else tuple(set(self._list_names(key, record)) - {""})
+        listed = () if record is None else self._list_names(key, record)
+        if isinstance(listed, str):
+            raise TypeError(f"a reference of '{self.source.title}' returns a string: return a list of names")
+        names = tuple(set(listed) - {""})
         if names:
             self._names_by_key[key] = names
         for name in names:
@@ -109,7 +112,7 @@ class ReferenceIndex:
         if not index.is_built:
             async for _ in CooperativeIterator(index.build_stepwise()):
                 pass
-        return sorted(index.get_keys(name))
+        return sorted(index.get_keys(get_indexed_name(relation, name)))
 
     async def find_records(self, relation: Relation, name: str, table: ObservableTable[T]) -> list[T]:
         """Return the records of `table` under the keys that `find_keys` returns."""

@@ -13,6 +13,7 @@ import trio
 from acme_manager.config.model import Flags
 from acme_manager.domain.certificates.cleanup import CleanupAction, CleanupDecision
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.services.activity.usage_gap import USAGE_START
 from acme_manager.services.certificates.cleanup import ScannedSecret, StorageCleanup
 from tests.fakes import secrets
 from tests.fakes.storage import MemoryStorage
@@ -74,4 +75,5 @@ async def open_cleaning(
     clock = MovableClock()
     flags = Flags(cleanup=True, cleanup_cert_revoke_last_version=last_version)
     async with open_world(storage or MemoryStorage(clock), clock=clock, flags=flags, **world) as opened:
+        opened.base.collections.open(USAGE_START).table.put("", 0)  # no download of the samples is lost
         yield Cleaning(opened, opened.services.cleanup, clock)

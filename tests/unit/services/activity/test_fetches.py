@@ -9,6 +9,7 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.activity.fetches import USAGE, CertificateFetchLog
 from acme_manager.services.state.state import ClusterState
@@ -155,6 +156,17 @@ async def test_last_three_callers_are_retained_and_replayed_records_are_ignored(
     with site.leader.subscribed():  # simulates a new leader that processes the submitted batch again
         await site.leader.flush()
     assert site.writes == before
+
+
+@pytest.mark.parametrize(("data_format", "limit"), [(27, 3), (formats.CALLERS_PER_PROGRAM, 12)])
+async def test_full_record_may_have_dropped_callers(data_format, limit, monkeypatch) -> None:
+    monkeypatch.setattr(Seat, "get_data_format", lambda _seat: data_format, raising=False)
+    site = Site()
+    for count in range(1, 15):
+        fetch(site.leader, program=f"script-{count}")
+        await site.leader.flush()
+        assert len(site.seen()) == min(count, limit)
+        assert site.leader.may_have_dropped_callers(WEB, ()) == (count >= limit)
 
 
 async def test_fetch_records_are_submitted_every_ten_seconds_in_bounded_batches(autojump_clock: MockClock) -> None:

@@ -17,6 +17,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
@@ -410,3 +411,57 @@ async def test_every_declared_effect_has_a_reader(monkeypatch):
                         assert effect.text.rpartition("{name}")[2] in preview, f"no preview shows {relation}"
                     elif isinstance(effect, Outage):
                         assert kind in {ObjectKind.CERTIFICATE, ObjectKind.TOKEN}, f"no preview reads {relation}"
+
+
+async def renew_solo(site):
+    site.world.base.clock.at += timedelta(seconds=5)
+    await site.send("POST /certificate/renew?owner=alice", {"name": "solo"})
+
+
+@pytest.mark.parametrize("later_callers", ["nobody", "agents", "scripts", "same script"])
+async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(later_callers):
+    async with open_installation(0) as site:
+        await site.add_certificate("solo", "test")
+        _, script = await site.create_token("script")
+        earlier = (await site.download("script", "solo", script))["cert"]
+        await renew_solo(site)
+        for number in range(3):
+            if later_callers == "agents":
+                await site.add_host(f"web-{number}", "solo", (await site.create_token())[1])
+            elif later_callers == "scripts":
+                await site.download("other", "solo", (await site.create_token("script"))[1])
+            elif later_callers == "same script":
+                await site.download("script", "solo", script)
+        await site.world.services.activity.fetches.flush()
+        site.world.base.clock.at = parse_leaf_certificate(earlier).not_after - timedelta(days=7)
+        preview = json.dumps(await site.preview("revoke_earlier", {"certificates": ["alice/solo"]}))
+        assert ('"in_use": true' in preview) == (later_callers in {"nobody", "agents"})
+        assert ('"usage_unknown": true' in preview) == (later_callers == "scripts")
+        await site.world.services.cleanup.run_once()
+        assert site.world.ca.has_revoked(earlier) == (later_callers == "same script")
+
+
+@pytest.mark.parametrize(
+    ("team", "settings"),
+    [
+        ("alice", {}),
+        ("alice", {"names": ["other.example.com"]}),
+        ("alice", {"issuers": ["test"]}),
+        ("alice", {"max_certificates": 2}),
+        ("alice", {"max_certificates": 3}),
+        ("security", {"protected_names": ["caddy.example.com"]}),
+    ],
+)
+async def test_preview_promises_recovery_only_if_the_acme_client_can_order_again(team, settings):
+    async with open_installation(0) as site:
+        await site.send(f"PUT /team/{team}", settings)
+        (certificate,) = (record for record in site.world.state.certificates.records() if record.acme_account)
+        preview = json.dumps(await site.preview("delete", {"certificates": [certificate.key]}))
+        await site.send(f"DELETE /certificate/{certificate.name}?owner=alice")
+        assert ("No lasting outage" in preview) == await site.probes["caddy.example.com"]()
+
+
+async def test_issuer_preview_ignores_the_case_of_allowed_issuers():
+    async with open_installation(0) as site:
+        token, _ = await site.create_token(issuers=("CA",))
+        assert token.id in json.dumps(await site.preview("delete", {"issuers": ["ca"]}))

@@ -4,10 +4,11 @@ import random
 from collections import Counter
 from collections.abc import Mapping
 
-from acme_manager.domain.refs import ObjectKind
+import pytest
+
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, TOKEN_REFERENCES, Relation
 from acme_manager.services.collections.catalog import list_declarations
-from acme_manager.services.impact.effects import ACTIONS, EFFECTS, TEAM_LEFTOVERS
+from acme_manager.services.impact.effects import ACTIONS, EFFECTS
 from acme_manager.services.state.references import ReferenceSource, RelationIndex
 from acme_manager.services.state.tables import ObservableTable
 from tests.unit.services.world import open_world
@@ -24,14 +25,12 @@ def test_every_relation_has_an_effect_for_each_action():
             assert set(effects) == set(ACTIONS[kind]), relation
 
 
-def test_every_dependent_of_a_team_ends_or_is_a_leftover():
-    ending = {
-        Relation.ACCOUNT_OF_TEAM,
-        Relation.APPROVAL_OF_TEAM,
-        Relation.APPROVAL_DECIDED_BY_TEAM,
-        Relation.INSTALL_COMMAND_OF_TEAM,
-    }
-    assert EFFECTS[ObjectKind.TEAM].keys() - ending == TEAM_LEFTOVERS.keys()
+def test_index_refuses_a_name_outside_a_list():
+    table = ObservableTable()
+    table.put("note", "alice")
+    index = RelationIndex(ReferenceSource("Notes", table), lambda _key, owner: owner)
+    with pytest.raises(TypeError, match="return a list of names"):
+        list(index.build_stepwise())
 
 
 async def test_every_relation_has_exactly_one_source():
