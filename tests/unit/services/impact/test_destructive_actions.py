@@ -465,3 +465,13 @@ async def test_issuer_preview_ignores_the_case_of_allowed_issuers():
     async with open_installation(0) as site:
         token, _ = await site.create_token(issuers=("CA",))
         assert token.id in json.dumps(await site.preview("delete", {"issuers": ["ca"]}))
+
+
+async def test_recreated_issuer_lists_the_grants_that_it_has_not_inherited():
+    async with open_installation(0) as site:
+        await site.send("PUT /team/alice", {"issuers": ["ca"]})
+        (request,) = await site.send("GET /approvals")
+        await site.send(f"POST /approvals/{request['id']}/approve", {})
+        await site.send("DELETE /issuers/ca?force=true")
+        response = json.dumps(await site.send("PUT /issuers/ca", CA | {"restricted": True}))
+    assert f"tokens: alice/{site.token_ids[-1]}; teams: alice; approvals: pay.example.com for alice" in response
