@@ -226,6 +226,22 @@ def test_token_keeps_old_names_only_to_reissue_its_certificate(entries: list[dic
     assert token_rights.plan_transition(current, declared, [foreign], requested) == declared
 
 
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        ({"san": "c.example"}, []),
+        ({"issuer": "dns"}, []),
+        ({"san": "c.example", "issuer": "dns"}, ["b.example from dns", "c.example from public"]),
+    ],
+)
+def test_transition_with_rights_that_nobody_declared_is_detected(edit: dict, expected: list[str]) -> None:
+    current = token_rights.extract_rights(settings.derive_token_rights([OWN_ENTRY], pull_only=False))
+    declared = token_rights.extract_rights(settings.derive_token_rights([OWN_ENTRY | edit], pull_only=False))
+    certificate = {"id": "web/own", "names": ["a.example", "b.example"], "issuer": "public"}
+    planned = token_rights.plan_transition(current, declared, [certificate], ["own"])
+    assert token_rights.list_undeclared_rights(planned, current, declared) == expected
+
+
 def test_damaged_token_file_does_not_count_as_a_new_host() -> None:
     files = [f"{encode_bearer_token('id', 'secret')}\n", "\n", "damaged"]
     assert list(map(settings.parse_token_id, files)) == ["id", "", "unknown"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import product
 from typing import Any
 
 Rights = Mapping[str, Sequence[str]]
@@ -61,3 +62,11 @@ def plan_transition(
     if is_subset(declared, current):
         return current
     return allow_names(declared, [certificate for certificate in outdated if get_identity(certificate) in requested])
+
+
+def list_undeclared_rights(planned: Rights, current: Rights, declared: Rights) -> list[str]:
+    """Return the pairs of a name and an issuer that only the planned rights allow. A token allows every combination."""
+    pairs = set(product(planned["domains"], planned["issuers"]))
+    for rights in (current, declared):
+        pairs -= set(product(rights["domains"], rights["issuers"]))
+    return [f"{name.replace('[*]', '*')} from {issuer}" for name, issuer in sorted(pairs)]

@@ -22,6 +22,7 @@ from ansible_collections.acme_manager.deploy.plugins.module_utils.token_rights i
     extract_rights,
     get_identity,
     is_subset,
+    list_undeclared_rights,
     match_identities,
     plan_transition,
 )
@@ -138,7 +139,15 @@ def plan_rights(module: AnsibleModule, token: dict[str, Any], declared: Rights) 
     identities = {*params["requested"], *params["removed"], *reported} - set(params["rights"]["installs"])
     listing = run_cli(module, "certificate", "list", f"--owner={params['owner']}")
     certificates = [certificate for certificate in listing if get_identity(certificate) in identities]
-    return plan_transition(current, declared, certificates, params["requested"])
+    planned = plan_transition(current, declared, certificates, params["requested"])
+    undeclared = list_undeclared_rights(planned, current, declared)
+    if undeclared:
+        module.fail_json(
+            msg="To change names and issuers in one run, the host's token would need rights that neither the old nor "
+            f"the new agent_certificates grant: {', '.join(undeclared)}. Change the names and the issuers in separate "
+            "runs, or give the changed entry another 'name'."
+        )
+    return planned
 
 
 def format_rights(rights: Rights, current: Rights) -> list[str]:
