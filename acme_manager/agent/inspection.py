@@ -26,10 +26,13 @@ from acme_manager.agent.planning.model import (
     OtherAgentConfig,
     OtherConfigStatus,
     PlanInput,
-    StepAction,
 )
 from acme_manager.agent.planning.planner import draft_steps
-from acme_manager.agent.planning.safety_checks import may_affect_other_hosts, would_reinstall_rolled_back_version
+from acme_manager.agent.planning.safety_checks import (
+    abandons_files,
+    may_affect_other_hosts,
+    would_reinstall_rolled_back_version,
+)
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name, list_other_hosts_using_certificate
 from acme_manager.agent.state.model import ConfigListing
@@ -85,7 +88,7 @@ async def add_safety_checks(plan_input: PlanInput, context: RunContext, verifier
             unusable_reasons[step.identity] = await explain_unusable_rollback_target(
                 installed, plan_input.record[step.identity], context
             )
-    to_delete = [step.identity for step in steps if step.action in {StepAction.DELETE, StepAction.REMOVE}]
+    to_delete = [step.identity for step in steps if abandons_files(step)]
     common = plan_input.config.common
     in_use = dict(await verifier.find_reasons_to_keep_certificates(plan_input.config, to_delete, context.server_time))
     with_files = to_delete if common.certificate_dir else []

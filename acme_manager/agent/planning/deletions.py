@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import (
+    InstallEntry,
     get_certificate_names,
 )
 from acme_manager.agent.planning.model import (
@@ -25,6 +26,7 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.hosts.verification import is_name_covered
 
 UNCONFIGURED_REASON = "the certificate is no longer in the configuration"
 NO_LONGER_ON_SERVER_REASON = (
@@ -107,11 +109,13 @@ def _plan_deletion(plan_input: PlanInput, subject: CertificatePlanInput, entry: 
         if plan_input.find_other_config_listing(subject.identity)
         else entry.replaced_by or _find_replacement_identity(plan_input, entry)
     )
-    doubt = _explain_uncertain_ownership(plan_input, subject.identity) or _explain_suspected_accidental_removal(
-        plan_input, subject.identity, replacement
-    )
+    ownership_doubt = _explain_uncertain_ownership(plan_input, subject.identity)
+    doubt = ownership_doubt or _explain_suspected_accidental_removal(plan_input, subject.identity, replacement)
     if doubt:
-        return replace(_make_held_deletion_step(plan_input, subject, doubt), replaced_by=replacement)
+        step = replace(_make_held_deletion_step(plan_input, subject, doubt), replaced_by=replacement)
+        if not ownership_doubt and _is_covered_by_install_entry(plan_input, entry, replacement):
+            return replace(step, blocked=False)  # no mistake, unless the safety checks find the old files in use
+        return step
     if entry.from_install_entry:
         return subject.make_step(StepAction.REMOVE, UNCONFIGURED_REASON, final=True)
     if subject.server_certificate is None:
@@ -124,6 +128,17 @@ def _plan_deletion(plan_input: PlanInput, subject: CertificatePlanInput, entry: 
         return subject.make_step(StepAction.DELETE, UNCONFIGURED_REASON, final=True)
     return subject.make_step(
         StepAction.SCHEDULE, f"{UNCONFIGURED_REASON}, and is deleted after delay_before_delete", at=delete_at
+    )
+
+
+def _is_covered_by_install_entry(plan_input: PlanInput, entry: CertificateStateEntry, replacement: str) -> bool:
+    """Return whether the replacement is an `install` entry that is valid for all names of a removed certificate."""
+    configured = plan_input.config.certificates_by_identity.get(replacement)
+    if not isinstance(configured, InstallEntry):
+        return False
+    names = get_certificate_names(configured)
+    return all(
+        name in names or is_name_covered(names, name) for name in parse_san_leniently(f"{entry.domain},{entry.san}")
     )
 
 

@@ -127,11 +127,14 @@ def block_if_other_host_affected(plan_input: PlanInput, step: PlannedStep) -> Pl
     return replace(step, reason=reason)
 
 
+def abandons_files(step: PlannedStep) -> bool:
+    """Return whether a step deletes a certificate's files, or stops updating them without reporting a problem."""
+    return step.action in {StepAction.DELETE, StepAction.REMOVE} or (step.held and not step.blocked)
+
+
 def block_if_files_in_use(plan_input: PlanInput, step: PlannedStep) -> PlannedStep:
     """Return the step, or `KEEP` if it would delete files that a service needs in order to start."""
     usage = plan_input.in_use.get(step.identity)
-    return (
-        hold_back_planned_deletion(step, usage)
-        if usage and step.action in {StepAction.DELETE, StepAction.REMOVE}
-        else step
-    )
+    if not (usage and abandons_files(step)):
+        return step
+    return hold_back_planned_deletion(replace(step, reason=UNCONFIGURED_REASON) if step.held else step, usage)
