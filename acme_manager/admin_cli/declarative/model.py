@@ -216,7 +216,7 @@ CERTIFICATE = Kind(
         Field(
             "bundle",
             ValueType.BOOLEAN,
-            "Include the chain in the certificate file. Omitted: unchanged, or false if new.",
+            "Include the chain in the certificate file. Omitted: unchanged, or true if new.",
         ),
         Field("days", ValueType.NUMBER, "The lifetime to request, if the CA offers a choice. 0: the issuer's default."),
         Field(

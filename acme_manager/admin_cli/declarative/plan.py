@@ -94,6 +94,10 @@ def _find_undeclared(
                 yield kind, resource
 
 
+def _omits_bundle(declaration: Declaration) -> bool:
+    return declaration.kind is CERTIFICATE and "bundle" not in declaration.key_lines
+
+
 def _check_again_with_kept_chains(
     client: ApiClient, results: CheckResults, certificates: ExistingResources
 ) -> CheckResults:
@@ -102,8 +106,7 @@ def _check_again_with_kept_chains(
     declarations = []
     for checked in results.checked:
         declaration = checked.declaration
-        omits_bundle = declaration.kind is CERTIFICATE and "bundle" not in declaration.key_lines
-        if omits_bundle and (_get_pending_source(checked) or _get_name(checked)) in bundled_names:
+        if _omits_bundle(declaration) and (_get_pending_source(checked) or _get_name(checked)) in bundled_names:
             declaration = declaration._replace(settings={**declaration.settings, "bundle": True})
         declarations.append(declaration)
     if declarations == [checked.declaration for checked in results.checked]:
@@ -203,8 +206,8 @@ def _plan_declaration(
         notes = list(result.get("warnings", ()))
         if declaration.moved_from:
             notes.append(f"there is no {kind.noun} {declaration.moved_from} to rename")
-        keys = list(omit_defaults(declaration.settings))
-        yield Change("create", kind, name, declaration.settings, keys, note="; ".join(notes))
+        settings = {**declaration.settings, "bundle": True} if _omits_bundle(declaration) else declaration.settings
+        yield Change("create", kind, name, settings, list(omit_defaults(settings)), note="; ".join(notes))
         return
     if source_name:
         notes = [_describe_rename(declaration, existing)]
@@ -240,4 +243,4 @@ def _describe_rename(declaration: Declaration, existing: ExistingResource) -> st
         return "keeps its secret"
     if existing.settings["owner"] != declaration.settings["owner"]:
         return f"keeps its key, which '{existing.settings['owner']}' can no longer fetch"
-    return "keeps its key; hosts and scripts that fetch the old name get no more renewals"
+    return "keeps its key; only 'install' entries follow: others that fetch the old name get no more renewals"

@@ -158,6 +158,8 @@ def _export_settings(settings: Settings) -> dict[str, Any]:
     exported = omit_defaults(settings)
     if settings.get("type") == PRIVATE_CA_TYPE:  # a new issuer of the private CA would otherwise be restricted
         exported["restricted"] = settings["restricted"]
+    if "bundle" in settings:  # a new certificate would otherwise get the chain
+        exported["bundle"] = settings["bundle"]
     return exported
 
 

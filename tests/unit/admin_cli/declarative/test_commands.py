@@ -46,6 +46,7 @@ certificates:
     issuer: test
     domain: Bücher.example
     http_challenge: builtin
+    bundle: false
   - owner: shop
     name: www
     issuer: test
