@@ -16,10 +16,15 @@ _MAX_PRINTED_DEPENDENTS = 20
 
 
 def post_impact_request(client: ApiClient, body: JsonObject) -> list[JsonObject]:
-    """Return the impacts, without those of a new issuer if an older server rejects that field. Raises ApiError."""
+    """Return the impacts. An older server omits those of a new issuer, and rates a rename as a deletion.
+
+    Raises ApiError.
+    """
     try:
         return list(client.post("/impact", body, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"])
     except ApiError as error:
+        if error.status == HTTPStatus.BAD_REQUEST and body.get("action") == "rename":
+            return post_impact_request(client, {**body, "action": "delete"})
         updates = body.get("certificate_updates", ())
         if error.status != HTTPStatus.BAD_REQUEST or not any("issuer" in update for update in updates):
             raise

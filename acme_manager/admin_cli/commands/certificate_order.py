@@ -203,7 +203,7 @@ def update_certificate(
     if "csr" in changes:
         cleared |= {"key_type", "reuse_key"}
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
-    differences = describe_changes(stored[0], {**dict.fromkeys(cleared), **changes})
+    differences = _describe_differences(stored[0], {**dict.fromkeys(cleared), **changes})
     impacts = []
     analyzed_fields = {"issuer", "domain", "san", "key_type", "csr", "reuse_key"}
     if options["revoke_old"] or not analyzed_fields.isdisjoint({*changes, *cleared}):
@@ -305,6 +305,15 @@ def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
         timeout_seconds=ORDER_TIMEOUT_SECONDS,
     )
     session.print_result({"id": reference.id}, f"Cancelled the order of {reference.id}.")
+
+
+def _describe_differences(current: JsonObject, changes: JsonObject) -> list[str]:
+    """Return one line for each changed setting, with a placeholder for the text of a CSR."""
+    if changes.get("csr"):
+        changes = {**changes, "csr": "(a CSR)" if changes["csr"] == current.get("csr") else "(a new CSR)"}
+    if current.get("csr"):
+        current = {**current, "csr": "(a CSR)"}
+    return describe_changes(current, changes)
 
 
 def _check_renewal(client: ApiClient, reference: CertificateRef, *, preflight: bool) -> JsonObject:

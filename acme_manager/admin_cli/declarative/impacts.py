@@ -90,11 +90,13 @@ def reject_disruptive_changes(changes: Sequence[Change]) -> None:
 def _get_analyzed_action(change: Change) -> str:
     """Return the action of the impact analysis, or an empty string for a change that takes nothing away.
 
-    For those who fetch a certificate by its old name, a rename is a deletion. A renamed token keeps its secret.
+    For a certificate's previous owner, a transfer is a deletion. A renamed token keeps its secret.
     """
     if change.kind is ENDPOINT:
         return ""
-    if change.action == "delete" or (change.action == "rename" and change.kind is CERTIFICATE):
+    if change.action == "rename" and change.kind is CERTIFICATE:
+        return "rename" if _get_object_id(change).partition("/")[0] == change.settings["owner"] else "delete"
+    if change.action == "delete":
         return "delete"
     if change.action == "replace" and change.kind is TOKEN:
         return "replace"

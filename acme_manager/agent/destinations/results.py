@@ -122,6 +122,7 @@ def build_destination_reports(
                 check=status.destination.check,
                 served=served,
                 unseen=sanitize_report_text(status.unverified_reason),
+                only_installs=bool(configured.install),
             )
         )
     version = f"{__version__} on {get_reported_host_name()}"

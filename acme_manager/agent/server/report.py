@@ -67,6 +67,7 @@ def build_host_report(
             probe_results.get(identity),
             probed_at,
             addresses.get(identity, ()),
+            only_installs=situation.config.only_installs(identity),
         )
         for identity, disk in sorted(situation.disk.items())
         if disk.fingerprint
@@ -154,6 +155,8 @@ def _build_certificate_report_entry(
     probe_result: TlsProbeResult | None,
     probed_at: float,
     addresses: Sequence[str],
+    *,
+    only_installs: bool,
 ) -> host_report.InstalledCertificate:
     configured = state.configured
     server_certificate = state.server_certificate
@@ -183,6 +186,7 @@ def _build_certificate_report_entry(
         if probe_result is not None and probe_result.unverified
         else "",
         listed=request is not None,
+        only_installs=only_installs,
         extra_names=_join_names_within_limit(state.entry.lost_names) if state.entry else "",
         keep_key=configured is not None and configured.key_renewal is KeyRenewal.KEEP,
     )

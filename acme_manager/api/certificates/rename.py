@@ -52,9 +52,10 @@ class RenameResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 async def rename_certificate() -> Response:
     """Rename a certificate, or move it to another owner.
 
-    The certificate keeps its server-generated key, and is not reissued. The old ID stops working at once, also for
-    hosts. A certificate that a host uses can't get another owner. With `If-Match`, the request fails with 412 unless
-    the certificate still has that `ETag`. After an interruption, both IDs may exist: repeat the request.
+    The certificate keeps its server-generated key, and is not reissued. The old ID stops working at once, but agents
+    with an `install` entry follow. A certificate that a host uses can't get another owner. With `If-Match`, the request
+    fails with 412 unless the certificate still has that `ETag`. After an interruption, both IDs may exist: repeat the
+    request.
     """
     request = current_request()
     services = current_services()

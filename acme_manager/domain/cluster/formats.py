@@ -93,6 +93,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 28 | downloads have the UID of their certificate; older leaders would drop the UID |
 | 28 | a certificate has more than three recorded callers; older leaders would drop the other callers |
 | 28 | tokens have `installs`; older nodes would let such a token change these certificates |
+| 28 | host reports mark what a host only installs (`only_installs`); older nodes work without this |
 | 28 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 28 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
 | 28 | the storage identity counts and announces restores; older leaders would drop both fields |

@@ -78,6 +78,7 @@ class InstalledCertificate:
     - `served`: the result of the probe.
     - `unseen`: why the agent could not verify the deployment; replaces `served`.
     - `listed`: true if the certificate is in the agent's configuration, so the agent would request it again.
+    - `only_installs`: true if the agent installs the certificate without requesting it, and follows a rename.
     - `keep_key`: true if the agent's configuration asks to keep the private key at renewals.
     - `extra_names`: if the host has a version that the server has lost, the names that only that version has, separated
       by commas.
@@ -93,6 +94,7 @@ class InstalledCertificate:
     served: ServedCertificateProbe | None = None
     unseen: str = ""
     listed: bool = False
+    only_installs: bool = False
     keep_key: bool = False
     extra_names: str = ""
 
@@ -241,7 +243,7 @@ def _validate_installed_certificate(installed: InstalledCertificate, path: str) 
     if not installed.name and not (installed.issuer and installed.domain):
         missing = "domain" if installed.issuer else "issuer"
         yield ValidationError(path + missing, f"'{path}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
-    texts = attrs.asdict(installed, filter=lambda field, _: field.name not in {"served", "listed", "keep_key"})
+    texts = attrs.asdict(installed, filter=lambda _, value: isinstance(value, str))
     yield from _validate_text_fields(path, texts)
     if installed.served is not None:
         texts = attrs.asdict(installed.served, filter=lambda field, _: field.name != "ok")
@@ -285,6 +287,7 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         probe,
         installed.unseen,
         installed.listed,
+        installed.only_installs,
         installed.keep_key,
         installed.extra_names,
     )

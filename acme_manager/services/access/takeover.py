@@ -28,16 +28,25 @@ class TakeoverGuard:
         own_hosts = self._list_hosts(caller)
         if current.csr and not self._has_other_requester(current, own_hosts):
             return
-        installers = self._list_installers(current, caller)
+        installers = self._list_installers(current, caller) | self._list_hosts_without_request(current)
         if len(own_hosts) == 1:  # of several hosts with one token, any can be the sender
             installers -= own_hosts
         _reject_if_installed(current, installers, "replace its key")
 
-    def check_deletion(self, caller: Token, current: Certificate) -> None:
+    def check_deletion(self, caller: Token, current: Certificate, *, is_key_compromised: bool) -> None:
         """Raise NameNotAllowed if the caller is a host that must not delete a certificate."""
         own_hosts = self._list_hosts(caller)
-        if own_hosts and (not current.csr or self._has_other_requester(current, own_hosts)):
-            _reject_if_installed(current, self._list_installers(current, caller) - own_hosts, "delete it")
+        if not own_hosts:
+            return
+        is_requester = bool(current.csr) and not self._has_other_requester(current, own_hosts)
+        if is_requester and is_key_compromised:
+            return
+        installers = self._list_installers(current, caller)
+        if len(own_hosts) == 1:
+            installers -= own_hosts
+        if not is_requester:  # hosts that have all removed the same request must not block each other
+            installers |= self._list_hosts_without_request(current) - own_hosts
+        _reject_if_installed(current, installers, "delete it")
 
     def _list_hosts(self, token: Token) -> set[str]:
         reported = {host.report.host for host in self.reports.list_reports_sent_with_token(token.id)}
@@ -52,10 +61,14 @@ class TakeoverGuard:
         }
         return bool(own_hosts and requesters) and requesters.isdisjoint(own_hosts)
 
+    def _list_hosts_without_request(self, certificate: Certificate) -> set[str]:
+        """Return the hosts that have a certificate without requesting it. An older agent doesn't report the reason."""
+        return {host.report.host for host, installed in self.reports.list_holdings(certificate) if not installed.listed}
+
     def _list_installers(self, certificate: Certificate, caller: Token) -> set[str]:
-        """Return the hosts that report a certificate without requesting it, or whose tokens install it."""
+        """Return the hosts whose reports or tokens say that they install a certificate."""
         holdings = self.reports.list_holdings(certificate)
-        installers = {host.report.host for host, installed in holdings if not installed.listed}
+        installers = {host.report.host for host, installed in holdings if installed.only_installs}
         now = self.deps.clock.now()
         for token in self.deps.state.token_index.list_tokens_of_owner(certificate.owner):
             if certificate.key not in token.certificates or token.id == caller.id or has_token_expired(token, now):

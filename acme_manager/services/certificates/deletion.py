@@ -308,7 +308,9 @@ class DeletionService:
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         if caller is not None:
-            self.certificates.authorization.takeover.check_deletion(caller, current)
+            self.certificates.authorization.takeover.check_deletion(
+                caller, current, is_key_compromised=revoke and reason is RevocationReason.keyCompromise
+            )
         id = current.id
         return CertificateJobSpec(
             id=id,

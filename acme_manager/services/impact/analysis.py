@@ -14,6 +14,7 @@ from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
@@ -78,9 +79,22 @@ class ImpactAnalyzer:
             records = await self.list_affected_records(
                 ObjectKind.CERTIFICATE, [certificate.key], action, has_names=access.covers(OwnerData(certificate.owner))
             )
+            if action is ImpactAction.RENAME:
+                records += await self.describe_unharmed_holders(certificate, dependents)
             impact = self.summarize("certificate", certificate.key, dependents, records=records)
             impacts.append(replace(impact, serial=certificate.serial, warnings=[*warnings, *impact.warnings]))
         return impacts
+
+    async def describe_unharmed_holders(
+        self, certificate: Certificate, dependents: Sequence[Dependent]
+    ) -> list[AffectedRecords]:
+        """Return the summary for a change that affects none of a certificate's hosts and clients, if there are any."""
+        holders = [] if dependents else await self.list_holders(certificate)
+        names = sorted({holder.name for holder in holders if holder.kind is not DependentKind.ENDPOINT})
+        if not names:
+            return []
+        sentence = f"The change causes no outage for {format_truncated_name_list(names)}."
+        return [AffectedRecords(sentence, counts_as_use=False, is_summary=True)]
 
     async def analyze_transfer(self, certificates: Sequence[Certificate]) -> Impact:
         """Return the combined impact of transferring certificates to another owner."""
@@ -205,9 +219,12 @@ class ImpactAnalyzer:
             current_serial = normalize_serial(certificate.serial)
             return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
         now = self.deps.clock.now()
+        can_follow = action is ImpactAction.RENAME and self.deps.ring.get_data_format() >= formats.OBJECT_IDENTITIES
         dependents = []
         for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items():
             async for holder in CooperativeIterator(await self.holders.list_holders(certificate, relation, now)):
+                if can_follow and holder.follows_rename:
+                    continue
                 gets_new_version = (
                     holder.installs_new_versions if action is ImpactAction.REPLACE else holder.orders_again
                 )

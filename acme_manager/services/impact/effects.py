@@ -137,7 +137,7 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
                 )
             ),
             ImpactAction.RENAME: Outage(
-                "The agent follows the rename if it has an 'install' entry. An older agent gets no further version.",
+                "The host gets no further version. Only a current agent with an 'install' entry follows a rename.",
                 recovery="The agent will request a new certificate while its token is valid.",
             ),
             _REVOKE: attrs.evolve(

@@ -52,6 +52,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     - `requested_name`: the only name that an endpoint needs; empty for other holders.
     - `token_ids`: the tokens with which a host has reported, or an API client has downloaded.
     - `installs_new_versions`: it is online, and gets a new version without anybody's help.
+    - `follows_rename`: its agent finds the certificate under another name, and its token keeps the access.
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
     """
 
@@ -64,6 +65,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     requested_name: str = ""
     token_ids: Sequence[str] = ()
     installs_new_versions: bool = False
+    follows_rename: bool = False
     orders_again: bool = False
 
     def get_earliest_expiry(self, now: datetime) -> datetime:
@@ -194,8 +196,12 @@ class HolderFinder:
         last_seen = from_unix_milliseconds(host.last_reported_at(installed))
         tokens = self.host_access.list_tokens_of_host(host)
         is_online = last_seen >= now - UNVERIFIED_AFTER
-        can_read = any(
-            Scope.READ.is_granted_by(token.scope) and token.read_access.covers(certificate) for token in tokens
+        readers = [
+            token for token in tokens if Scope.READ.is_granted_by(token.scope) and token.read_access.covers(certificate)
+        ]
+        can_read = bool(readers)
+        can_read_renamed = any(
+            not token.read_access.keys or token.read_access.find_binding(certificate) for token in readers
         )
         return Holder(
             kind=DependentKind.HOST,
@@ -206,6 +212,7 @@ class HolderFinder:
             versions=versions,
             token_ids=host.senders,
             installs_new_versions=is_online and can_read and versions.keys() == {normalize_serial(certificate.serial)},
+            follows_rename=installed.only_installs and can_read_renamed,
             orders_again=is_online and installed.listed and self._can_request_again(tokens, certificate),
         )
 

@@ -13,6 +13,7 @@ from acme_manager.domain.times import format_utc_time
 
 MAX_LISTED_DEPENDENTS = 100
 _NOT_IN_USE_SUMMARY = "No host, ACME client or API client is known to depend on it."
+_MISSING_EVIDENCE_SUMMARY = "There may be other dependents, because {}."
 
 
 class ImpactAction(enum.StrEnum):
@@ -140,6 +141,8 @@ def build_impact(
     sentences = [affected.sentence for affected in records if affected.is_summary]
     if by_urgency or not sentences:
         sentences.insert(0, _summarize(by_urgency, outage_at, now, missing_evidence))
+    elif missing_evidence:
+        sentences.append(_MISSING_EVIDENCE_SUMMARY.format(missing_evidence))
     return Impact(
         kind=kind,
         id=object_id,
@@ -176,5 +179,5 @@ def _summarize(
     else:
         sentences.append(f"First outage: {format_utc_time(outage_at)}.")
     if missing_evidence:
-        sentences.append(f"There may be other dependents, because {missing_evidence}.")
+        sentences.append(_MISSING_EVIDENCE_SUMMARY.format(missing_evidence))
     return " ".join(sentences)

@@ -68,9 +68,9 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
         cut_off = [replace(dependent, outage_at=analyzer.deps.clock.now()) for dependent in cut_off]
     dependents = [dependent for dependent in dependents if dependent.label not in cut_off_labels] + cut_off
     warnings += _describe_gained_names(certificate, edited, receiving_hosts)
-    return replace(
-        analyzer.summarize("certificate", certificate.key, dependents), serial=certificate.serial, warnings=warnings
-    )
+    records = await analyzer.describe_unharmed_holders(certificate, dependents)
+    impact = analyzer.summarize("certificate", certificate.key, dependents, records=records)
+    return replace(impact, serial=certificate.serial, warnings=warnings)
 
 
 def _apply_edit(certificate: Certificate, names: Sequence[str], issuer: str, csr: str) -> Certificate:

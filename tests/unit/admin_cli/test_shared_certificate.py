@@ -34,6 +34,21 @@ async def test_only_new_certificates_get_the_chain_by_default(tmp_path):
         assert (await cli.json(f"{command} chain"))["settings"]["bundle"]
 
 
+async def test_apply_creates_certificates_with_the_chain_unless_the_file_declines(tmp_path):
+    (tmp_path / "web.yml").write_text(
+        "version: 1\ncertificates:\n"
+        "- {owner: web, issuer: test, domain: chain.example.com}\n"
+        "- {owner: web, issuer: test, domain: leaf.example.com, bundle: false}\n"
+    )
+    async with open_cli() as cli:
+        await cli.run("apply -f web.yml --yes")
+        certificates = cli.scene.services.certificates.actions.list(ALL_CERTIFICATES)
+        bundles = {certificate.domain: certificate.bundle for certificate in certificates}
+        assert (bundles["chain.example.com"], bundles["leaf.example.com"]) == (True, False)
+        assert not (await cli.json("apply -f web.yml --yes"))["changes"]
+        assert "bundle: false" in await cli.text("export")
+
+
 async def test_advised_command_makes_a_certificate_shareable(tmp_path):
     (tmp_path / "own.csr").write_bytes(base64.b64decode(csr_for("own.example.com")))
     async with open_cli() as cli:
@@ -41,6 +56,7 @@ async def test_advised_command_makes_a_certificate_shareable(tmp_path):
         refusal = await cli.text("host add own.example.com", expect=1)
         assert "install: test/own.example.com" in refusal
         (command,) = re.findall(r"acme-manager (certificate update .* --clear csr)", refusal)
+        assert "csr: (a CSR) -> (none)" in await cli.text(f"{command} --dry-run")
         await cli.run(command)
         assert "/install/" in await cli.text("host add own.example.com")
 

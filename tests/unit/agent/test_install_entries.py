@@ -85,6 +85,7 @@ async def test_files_follow_the_uid(host: Host, entries: list[dict[str, str]], p
     assert not (host.certificates / "renamed.crt").exists()
     (reported,) = host.server.reports[-1]["certificates"]
     assert (reported["name"], reported["issuer"]) == ("renamed", "other")
+    assert reported["only_installs"]
 
 
 async def test_empty_folder_finds_a_renamed_certificate_by_its_grant(host: Host) -> None:
@@ -169,3 +170,19 @@ def test_invalid_install_entry_is_refused(host: Host, entries: list[dict[str, An
     host.configure(*entries)
     with pytest.raises(ConfigInvalid, match=message):
         host.runner().load_config()
+
+
+@pytest.mark.parametrize(("domain", "exit_code"), [("*.example.org", OK), ("*.example.net", INCOMPLETE)])
+async def test_move_to_a_covering_certificate_is_no_error(
+    host: Host, monkeypatch: pytest.MonkeyPatch, domain: str, exit_code: int
+) -> None:
+    host.configure(OWN)
+    await run_actions(host)
+    await issue(host, domain=domain)
+    host.configure(INSTALL)
+    for _ in range(2):
+        assert (await host.run()).exit_code == exit_code
+    assert host.text("ca/own.example.org.key")
+    assert not host.server.calls
+    monkeypatch.setattr("acme_manager.agent.inspection.find_config_file_referencing", lambda _paths: "nginx.conf")
+    assert (await host.run()).exit_code == INCOMPLETE

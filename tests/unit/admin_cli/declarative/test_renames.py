@@ -151,3 +151,16 @@ async def test_token_installs_a_certificate_through_a_rename():
         assert token.certificates == ("web/front",)
         result = await site.run("token", None, "update", "host", "--install", "front")
         assert site.services.access.tokens.get_token(token.id).installs == ("front",), result.stderr
+
+
+@pytest.mark.parametrize("only_installs", [False, True])
+async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
+    async with open_site() as site:
+        created = await site.apply(describe("owner: web, name: www") + "tokens: [{owner: web, name: a, scope: [read]}]")
+        token = site.services.access.tokens.authenticate(created["web/a"]["token"])
+        installed = InstalledCertificate(name="www", issuer="test", domain="a.example", only_installs=only_installs)
+        report = AgentHostReport(host="web1", certificates=(installed,))
+        site.services.activity.reports.accept_report("web", report, sender=token.id)
+        result = await site.run("apply", describe("owner: web, name: new, moved_from: web/www"), "--yes")
+        assert ("--allow-in-use" in result.stderr) != only_installs
+        assert site.list_certificates() == ["web/new" if only_installs else "web/www"]

@@ -74,13 +74,13 @@ async def test_token_that_loses_its_last_binding_can_access_nothing():
         assert await list_granted_ids(api, transferred) == {}
 
 
-async def add_host(api, host, certificate=None, *, listed=False, **settings):
-    """Create a token, and report with it that a host has a certificate, or none."""
-    token = await create_token(api, **settings)
+async def add_host(api, host, certificate=None, *, listed=False, only_installs=False, token=None, **settings):
+    """Report that a host has a certificate, or none. Return the token, which is new by default."""
+    token = token or await create_token(api, **settings)
     installed = []
     if certificate:
         fields = {name: certificate[name] for name in (*SHARED, "fingerprint", "serial")}
-        installed.append({**fields, "listed": listed})
+        installed.append({**fields, "listed": listed, "only_installs": only_installs})
     await send(api, token, "POST", "/certificate/report", {"host": host, "certificates": installed})
     return token
 
@@ -137,3 +137,44 @@ async def test_preview_names_hosts_that_lose_the_certificate_or_gain_a_name():
         [impact] = response["impacts"]
         assert [dependent["name"] for dependent in impact["dependents"]] == ["by-name"]
         assert impact["warnings"] == ["These hosts get a key that is also valid for example.net: bound."]
+
+
+@pytest.mark.parametrize("has_host_key", [False, True])
+@pytest.mark.parametrize("shares_token", [False, True])
+async def test_host_cannot_delete_what_another_host_installs(has_host_key, shares_token):
+    async with open_api() as api:
+        certificate = await create_certificate(api, {**SHARED, "csr": csr_for("example.com") if has_host_key else ""})
+        token = await add_host(api, "web1", certificate, listed=True)
+        await add_host(api, "web2", certificate, only_installs=True, token=token if shares_token else None)
+        for query in ("", "?revoke=true"):
+            assert "web2" in str(await send(api, token, "DELETE", f"/certificate/shared{query}", status=403))
+        path = "/certificate/shared?revoke=true&reason=keyCompromise"
+        await send(api, token, "DELETE", path, status=None if has_host_key else 403)
+
+
+async def test_hosts_that_have_all_removed_their_request_can_delete_the_certificate():
+    async with open_api() as api:
+        certificate = await create_certificate(api, {**SHARED, "csr": csr_for("example.com")})
+        await add_host(api, "web1", certificate)
+        await send(api, await add_host(api, "web2", certificate), "DELETE", "/certificate/shared")
+
+
+async def test_previews_predict_no_outage_for_hosts_that_follow():
+    async with open_api() as api:
+
+        async def preview(action, **objects):
+            return (await send(api, None, "POST", "/impact", {"action": action, **objects}))["impacts"][0]
+
+        certificate = await create_certificate(api, SHARED)
+        await add_host(api, "bound", certificate, only_installs=True, installs=["shared"])
+        await add_host(api, "unbound", certificate, only_installs=True)
+        update = {"id": "alice/shared", "names": ["example.com", "example.net"]}
+        for impact in (
+            await preview("update", certificate_updates=[update]),
+            await preview("update", certificate_updates=[{**update, "issuer": "other"}]),
+            await preview("rename", certificates=["alice/shared"]),
+        ):
+            assert (impact["in_use"], impact["summary"]) == (False, "The change causes no outage for bound, unbound.")
+        await add_host(api, "older", certificate, installs=["shared"])
+        assert (await preview("rename", certificates=["alice/shared"]))["hosts"] == ["older"]
+        assert (await preview("transfer", certificates=["alice/shared"]))["hosts"] == ["bound", "older", "unbound"]
