@@ -36,11 +36,13 @@ def match_server_certificates(
         match = match or _find_without_uid(config, identity, entry, listed)
         if match:
             installed[identity] = match
-    installed_keys = {certificate.key for certificate in installed.values()}
+    installed_uids = {certificate.ref.uid for certificate in installed.values()}
+    # During a rename, the server lists a certificate under both IDs.
+    remaining_keys = {certificate.key for uid, certificate in by_uid.items() if uid not in installed_uids}
     matched = {
         identity: certificate
         for identity, certificate in listed.items()
-        if identity in local_identities or certificate.key not in installed_keys
+        if identity in local_identities or certificate.key in remaining_keys
     }
     matched |= installed
     if config.installs_all:
@@ -48,7 +50,7 @@ def match_server_certificates(
         clashes += [
             f"'{certificate_identity(certificate)}' keeps the files of its earlier name, which '{identity}' now has"
             for identity, certificate in installed.items()
-            if identity in listed and listed[identity].key not in installed_keys
+            if identity in listed and listed[identity].ref.uid not in installed_uids
         ]
         for clash in dict.fromkeys(clashes):
             _log.warning(
@@ -62,25 +64,32 @@ def match_server_certificates(
 def _find_without_uid(
     config: AgentConfig, identity: str, entry: CertificateStateEntry | None, listed: Mapping[str, Certificate]
 ) -> Certificate | None:
-    """Find a certificate to install by the ID in its grant, its ID, its installed version, or its domain."""
+    """Find a certificate to install by the ID in its grant, its last or first ID, its version, or the entry's value."""
     for certificate in listed.values():
         if isinstance(certificate, ListedCertificate) and certificate.granted_as == identity:
             return certificate
+    if entry and certificate_identity(entry) in listed:  # a replacement has its predecessor's last ID
+        return listed[certificate_identity(entry)]
     if identity in listed:
         return listed[identity]
     candidates = []
     if entry and entry.fingerprint:  # older servers and folders have no UIDs, but a rename keeps the version
         candidates = [certificate for certificate in listed.values() if certificate.fingerprint == entry.fingerprint]
     if not candidates and isinstance(config.certificates_by_identity.get(identity), InstallEntry):
-        candidates = [certificate for certificate in listed.values() if _has_domain_in_id(certificate, identity)]
+        owner, _, name = identity.partition("/")
+        if name in listed and listed[name].owner == owner:
+            return listed[name]
+        candidates = [certificate for certificate in listed.values() if _is_referenced_by(certificate, identity)]
     return candidates[0] if len(candidates) == 1 else None
 
 
-def _has_domain_in_id(certificate: Certificate, reference: str) -> bool:
-    """Return whether `domain` or `issuer/domain`, in any spelling, is the certificate's current or granted ID."""
+def _is_referenced_by(certificate: Certificate, reference: str) -> bool:
+    """Return whether a reference is the current or granted ID: with the owner, as `issuer/domain`, or as `domain`."""
     wanted_issuer, _, wanted_domain = reference.rpartition("/")
     granted_as = certificate.granted_as if isinstance(certificate, ListedCertificate) else ""
     for identity in (certificate_identity(certificate), granted_as):
+        if reference == f"{certificate.owner}/{identity}":
+            return True
         issuer, _, domain = identity.rpartition("/")
         if issuer and wanted_issuer in {"", issuer} and normalize_name(domain) == normalize_name(wanted_domain):
             return True
@@ -119,8 +128,8 @@ def complete_install_entries(
 
 def find_read_only_identities(config: AgentConfig, server: Mapping[str, Certificate]) -> Collection[str]:
     """Return all identities of the server's certificates that this host installs, and therefore must not change."""
-    keys = {certificate.key for identity, certificate in server.items() if config.only_installs(identity)}
-    return {identity for identity, certificate in server.items() if certificate.key in keys}
+    uids = {certificate.ref.uid for identity, certificate in server.items() if config.only_installs(identity)}
+    return {identity for identity, certificate in server.items() if certificate.ref.uid in uids}
 
 
 def list_followed_names(

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import httpx
 import trio
+from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.enrolled_entry import EnrolledEntry, choose_enrolled_entry
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.server.client import HostEnrollment, open_server_client
+from acme_manager.agent.server.client import HostEnrollment, ServerClient, open_server_client
 from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
@@ -20,13 +22,16 @@ from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import NotAuthenticated
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import parse_probe_target
 
 __all__ = [
     "WEB_SERVER_PROGRAMS",
+    "EnrolledEntry",
     "HostEnrollment",
+    "choose_enrolled_entry",
     "find_serving_error",
     "list_running_config_files",
     "submit_enrollment_token",
@@ -45,13 +50,25 @@ async def submit_enrollment_token(
     access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
     async with open_server_client(access, CommonSection()) as server_client:
         try:
-            return await server_client.send_enrollment_request(
+            enrollment = await server_client.send_enrollment_request(
                 code, get_reported_host_name() if redeem else "", setup_error
             )
+            if redeem or not token:
+                return enrollment
+            return replace(enrollment, readable_certificates=await _list_readable_certificates(server_client))
         except ServerRejectedRequest as error:
             if error.status != httpx.codes.UNAUTHORIZED:
                 raise
             raise NotAuthenticated(str(error)) from error
+
+
+async def _list_readable_certificates(server_client: ServerClient) -> Sequence[Certificate]:
+    try:
+        return await server_client.list_certificates()
+    except ServerRejectedRequest as error:
+        if error.status != httpx.codes.FORBIDDEN:
+            raise
+        return ()  # the enrollment explains which token the host needs
 
 
 async def find_serving_error(check: str, certificate: str, name: str, neighbor_files: Iterable[Path]) -> str:

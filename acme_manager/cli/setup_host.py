@@ -21,7 +21,9 @@ import trio
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.new_host import (
     WEB_SERVER_PROGRAMS,
+    EnrolledEntry,
     HostEnrollment,
+    choose_enrolled_entry,
     find_serving_error,
     list_running_config_files,
     submit_enrollment_token,
@@ -32,7 +34,8 @@ from acme_manager.cli.installed import InstalledPackageDefaults
 from acme_manager.cli.prompts import SettingPrompter, parse_yes_or_no, run_and_print_errors
 from acme_manager.config.flag_types import flag
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.hosts.service_snippets import NGINX, get_entry_file_stem
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.service_snippets import NGINX
 from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeManagerError, Conflict, NotAuthenticated
 from acme_manager.observability.metrics import create_metrics_registry
@@ -72,7 +75,8 @@ _NO_SERVICE_NOTICE = (
 )
 _DISPLACED_NOTICE = (
     "{file} is no longer served for {name}. The agent keeps that file up to date for other services: if nothing "
-    "needs it, delete that certificate on the server, and then remove its entry from the agent's configuration."
+    "on this host needs the file, remove its entry from the agent's configuration. Delete that certificate on the "
+    "server only if no other host uses it."
 )
 AGENT_SERVICE = "acme-manager-client"
 """The name of the agent's systemd service, and of its package."""
@@ -114,6 +118,9 @@ class SetupFlags:
         "",
         f"Web server to configure: {', '.join(WEB_SERVERS)}, or {_NO_WEB_SERVER}. Empty: detected automatically.",
     )
+    replace: bool = flag(
+        "replace", False, "Give a wildcard certificate also to the sites that have a certificate for their exact name."
+    )
     yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
     dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
@@ -144,6 +151,11 @@ def main(words: Sequence[str]) -> int:
             "acme-manager-client setup: -undo reverts the most recent setup, whichever web server it changed: remove "
             "-web-server, and add -dry-run to see the changes"
         )
+    if flags.replace and (flags.undo or flags.web_server == _NO_WEB_SERVER):
+        exit_with_usage_error(
+            f"acme-manager-client setup: -replace has no effect with -undo or -web-server={_NO_WEB_SERVER}: remove "
+            "-replace"
+        )
     return run_and_print_errors(lambda: _set_up_host(flags))
 
 
@@ -165,11 +177,11 @@ def _set_up_host(flags: SetupFlags) -> int:
     host = HostEnroller(places=places, url=url, tls=_build_agent_tls_flags(flags, places))
     enrollment = host.submit_enrollment_token(enrollment_token)
     if flags.dry_run:
-        plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, places)
+        plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, host, replace=flags.replace)
         _print_setup_dry_run(plan, enrollment.names[0], places)
         return 0
     try:
-        plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, places)
+        plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, host, replace=flags.replace)
         if plan.change and not _confirm_setup_plan(plan, enrollment.names[0], dialogue, assume_yes=flags.yes):
             print("Nothing was changed. The enrollment token is unused, so you can run the install command again.")
             return 1
@@ -187,7 +199,7 @@ def _set_up_host(flags: SetupFlags) -> int:
     outcome_text = (
         f"{plan.server.kind.name} now serves it" if plan.server else f"these are its files: {' '.join(plan.paths)}"
     )
-    renewal_text = _describe_renewal(outcome, get_entry_file_stem(enrollment.entry), places)
+    renewal_text = _describe_renewal(outcome, plan.entry.identity, places)
     print(f"\nThe certificate for {enrollment.names[0]} is installed{renewal_text}; {outcome_text}.")
     if not places.has_systemd_service:
         print(_NO_SERVICE_NOTICE)
@@ -202,10 +214,14 @@ def _set_up_host(flags: SetupFlags) -> int:
     return 0
 
 
+def _find_server_certificate(outcome: AgentRunResult, identity: str) -> Certificate | None:
+    steps = (result.step for result in outcome.step_results)
+    return next((step.server_certificate for step in steps if step.identity == identity), None)
+
+
 def _describe_renewal(outcome: AgentRunResult, identity: str, places: AgentInstallation) -> str:
     """Return the part of the summary that says who renews the certificate; empty if nothing can be promised."""
-    steps = (result.step for result in outcome.step_results)
-    certificate = next((step.server_certificate for step in steps if step.identity == identity), None)
+    certificate = _find_server_certificate(outcome, identity)
     if certificate is None:
         return ""
     if certificate.imported:
@@ -234,6 +250,7 @@ class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
     are shown with the change.
     """
 
+    entry: EnrolledEntry
     server: WebServerDriver | None
     change: WebServerConfigChange | None
     paths: Sequence[str]
@@ -244,16 +261,23 @@ class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _plan_host_setup(
-    server: WebServerDriver | None, enrollment: HostEnrollment, places: AgentInstallation
+    server: WebServerDriver | None, enrollment: HostEnrollment, host: HostEnroller, *, replace: bool
 ) -> HostSetupPlan:
     """Inspect this host's files and plan the changes. Raises AcmeManagerError if a file can't be changed."""
     facts = server.kind if server else NGINX
-    paths = places.get_web_server_certificate_paths(facts, enrollment.entry)
-    entry = {"install": get_entry_file_stem(enrollment.entry), **facts.more}
+    places = host.places
+    enrolled = host.choose_entry(enrollment)
+    entry = {"install": enrolled.identity, **facts.more}
+    paths = places.get_web_server_certificate_paths(facts, entry)
     initial_config = places.render_config_with_certificate(entry, facts.common)
     if server is None:
         return HostSetupPlan(
-            server=None, change=None, paths=paths, initial_config=initial_config, final_config=initial_config
+            entry=enrolled,
+            server=None,
+            change=None,
+            paths=paths,
+            initial_config=initial_config,
+            final_config=initial_config,
         )
     new = NewCertificate(
         names=enrollment.names,
@@ -261,6 +285,8 @@ def _plan_host_setup(
         algorithm=get_key_algorithm(enrollment.key_type),
         managed_folder=places.get_certificate_dir(),
         now=SystemClock().now(),
+        installed_files=enrolled.files,
+        replaces_exact=replace,
     )
     change = server.plan_change(new, list_running_config_files(server.process_names))
     _require_server_can_serve_tls(server, change.check)
@@ -269,8 +295,8 @@ def _plan_host_setup(
     final_config = places.render_config_with_certificate(
         {**entry, **check, "post_cmd_run": _build_reload_hook(server)}, facts.common
     )
-    displaced = sorted(
-        {certificate.path for certificate in change.previous if certificate.managed} - change.served_files
+    displaced = enrolled.list_displaced_files(
+        (certificate.path for certificate in change.previous if certificate.managed), change.served_files
     )
     notes = [
         *format_outcome_notes(change.outcomes, new.read_certificate(new.file)),
@@ -282,6 +308,7 @@ def _plan_host_setup(
         outcome.name for outcome in change.outcomes if outcome.gets_file(new.file) and new.match(outcome.name)
     ]
     return HostSetupPlan(
+        entry=enrolled,
         server=server,
         change=change,
         paths=paths,
@@ -374,6 +401,12 @@ def _execute_setup_plan(plan: HostSetupPlan, host: HostEnroller) -> AgentRunResu
     places = host.places
     write_config_file_atomically(places.config, plan.initial_config.encode())
     outcome = host.run_agent_once()
+    installed = _find_server_certificate(outcome, plan.entry.identity)
+    if installed and installed.key != plan.entry.certificate_key:
+        raise Conflict(
+            f"the entry '{plan.entry.identity}' installs {installed.key} instead of {plan.entry.certificate_key}, so "
+            "the web server was not changed: run a new install command"
+        )
     if not all(Path(path).exists() for path in plan.paths):
         message = "the certificate could not be installed, so nothing else was changed:"
         raise Conflict("\n".join((message, *outcome.problems)))
@@ -431,16 +464,26 @@ class HostEnroller:
                 ) from None
         return trio.run(submit)  # the host was removed on the server, and enrolls again
 
+    def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
+        """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
+        gets_new_token = enrollment.readable_certificates is None
+        pull_only = gets_new_token or self._read_agent_flags(dict(os.environ)).pull_only
+        return trio.run(choose_enrolled_entry, self.places.load_config(pull_only=pull_only), enrollment)
+
     def run_agent_once(self) -> AgentRunResult:
         """Run the agent once with this host's configuration, and return the result."""
         environ = dict(os.environ)
+        flags = self._read_agent_flags(environ)
+        return trio.run(AgentRunner.from_flags(flags, environ, create_metrics_registry("client")).plan_and_apply)
+
+    def _read_agent_flags(self, environ: dict[str, str]) -> AgentFlags:
+        """Return the flags of the agent's service, and add the service's variables to `environ`."""
         places = self.places
         files = {"client.config-path": places.config, "client.token-file": places.token}
         words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
             [f"-client.config-path={places.config}"], environ
         )
-        flags = parse_flags_or_exit(AgentFlags, "acme-manager-client", words)
-        return trio.run(AgentRunner.from_flags(flags, environ, create_metrics_registry("client")).plan_and_apply)
+        return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)
 
 
 def _attach_stdin_to_terminal() -> bool:

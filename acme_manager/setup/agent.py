@@ -17,7 +17,7 @@ import msgspec
 import yaml
 
 from acme_manager.agent.config.load import load_agent_config
-from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.config import dotenv
 from acme_manager.config.document import KeyPath, load_yaml_text
 from acme_manager.domain.hosts.service_snippets import (
@@ -239,9 +239,15 @@ class AgentInstallation:
         common = self._load_common_settings()
         return common is None or common.verify
 
+    def load_config(self, *, pull_only: bool) -> AgentConfig:
+        """Return the agent's configuration, which is empty on a new host. Raises ConfigInvalid."""
+        if not self.config.exists():
+            return AgentConfig()
+        return load_agent_config(self.config, os.environ, pull=pull_only).config
+
     def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
-        return load_agent_config(self.config, os.environ, pull=True).config.common if self.config.exists() else None
+        return self.load_config(pull_only=True).common if self.config.exists() else None
 
 
 def _add_missing_entry_settings(

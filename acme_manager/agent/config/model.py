@@ -292,11 +292,11 @@ def _parse_path_safe_name(value: Any) -> str:
 
 
 def _parse_certificate_reference(value: Any) -> str:
-    """Read a certificate's name, domain or `issuer/domain`, which becomes part of paths."""
+    """Read a certificate's name, domain, `issuer/domain` or ID, which becomes part of paths."""
     try:
-        return "/".join(map(_parse_path_safe_name, readers.read_nonempty_string(value).split("/", 1)))
+        return "/".join(map(_parse_path_safe_name, readers.read_nonempty_string(value).split("/", 2)))
     except ValueError:
-        raise ValueError("must be a certificate's name, or 'issuer/domain', without the owner") from None
+        raise ValueError("must be a certificate's name or ID, such as 'www' or 'web/www'") from None
 
 
 def _make_reader_from_api_parser(parse: Any) -> readers.Reader:

@@ -122,6 +122,8 @@ class HostEnrollment(msgspec.Struct, frozen=True):
     entry: Mapping[str, Any]
     token: str
     key_type: str = ""  # of the issued certificate; older servers do not send it
+    uid: str = ""  # of the certificate; older servers do not send it
+    readable_certificates: Sequence[Certificate] | None = None  # with the host's existing token; None: no token
 
 
 class ServerClient:
@@ -617,7 +619,9 @@ def _is_event_stream(response: httpx.Response) -> bool:
 def _parse_host_enrollment(document: Mapping[str, Any]) -> HostEnrollment:
     entry = document["certificate"]
     key_type = document.get("key_type") or entry.get("key_type", "")
-    return HostEnrollment(document["owner"], document["names"], entry, document["token"], key_type)
+    return HostEnrollment(
+        document["owner"], document["names"], entry, document["token"], key_type, document.get("uid", "")
+    )
 
 
 def _parse_change_event(document: Mapping[str, Any]) -> CertificateChangeEvent:

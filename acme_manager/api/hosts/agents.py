@@ -372,9 +372,11 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that an enrollment token is for, and the host's new API token.
 
     `names` are the certificate's names, `certificate` is its entry for `client-config.yml`, and `key_type` is its key
-    type, such as `ec256`. `token` is empty if the host keeps its existing API token.
+    type, such as `ec256`. `token` is empty if the host keeps its existing API token. `uid` identifies the certificate
+    after a rename.
     """
 
+    uid: str
     owner: str
     names: list[str]
     certificate: dict[str, str | int | bool]
@@ -454,7 +456,7 @@ async def enroll_agent() -> Response:
     key_type = encryption_to_key_type(certificate.encryption)
     return json_response(
         build_struct_from_attributes(
-            HostEnrollmentResponse, certificate, names=names, certificate=entry, token=bearer, key_type=key_type
+            HostEnrollmentResponse, certificate.ref, names=names, certificate=entry, token=bearer, key_type=key_type
         )
     )
 

@@ -170,7 +170,15 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     def _require_intended_outcomes(self, outcomes: Sequence[NameOutcome], new: NewCertificate) -> None:
-        """Raise WebServerRefused if no name gets the new certificate, or a wildcard displaces an exact certificate."""
+        """Raise WebServerRefused if no name gets the new certificate, or a name gets the wrong kind of certificate."""
+        for outcome in outcomes:
+            exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
+            if exact_file and new.replaces_exact:
+                raise WebServerRefused(
+                    f"-replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still serve "
+                    f"{exact_file}: run the install command without -replace, and then remove that file, and any SNI "
+                    "filter for that name, from the web server's configuration"
+                )
         served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
         if not served:
             raise WebServerRefused(

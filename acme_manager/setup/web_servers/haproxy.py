@@ -62,6 +62,11 @@ class _Entry(msgspec.Struct, frozen=True, kw_only=True):
     is_single_file: bool  # not one of the files of a folder or a bundle
 
     @property
+    def is_own_option(self) -> bool:
+        """Whether the certificate has a `crt` option that loads nothing else."""
+        return self.is_single_file and self.list_line is None
+
+    @property
     def names(self) -> Sequence[str]:
         """The names for which HAProxy selects the certificate, and with a leading `!`, the exceptions."""
         return self.filters or self.certificate.names
@@ -150,7 +155,8 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     replacements: list[Replacement] = []
     previous: list[SiteCertificate] = []
     for bind in targets:
-        if all(entry.certificate.path != new.file for entry in bind.entries):
+        loaded = [entry for entry in bind.entries if entry.certificate.path == new.file]
+        if not loaded or (new.replaces_exact and all(entry.is_own_option for entry in loaded)):
             reviewed = _review_competing_certificates(bind, new)
             replacements += _add_certificate(files, bind, reviewed, new)
             previous += reviewed
@@ -211,7 +217,7 @@ def _add_certificate(
     yield Replacement(start, start, f" crt {new.file}")
     for entry in replaced:
         is_redundant = all(_is_replaceable_for(entry.certificate, name, new) for name in entry.names)
-        if is_redundant and entry.is_single_file and entry.list_line is None:
+        if is_redundant and entry.is_own_option:
             yield Replacement(entry.option.start - 1, entry.option.end, "")
 
 

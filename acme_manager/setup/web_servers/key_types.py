@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -31,8 +31,8 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
     expired: bool = False
     managed: bool = False  # the agent renews it
-    is_placeholder: bool = False  # self-signed and unmanaged, as packages create them
     is_retained: bool = False
+    max_precedence: NameMatch = NameMatch.EXACT
 
     def match(self, name: str) -> NameMatch:
         """Return how the certificate matches a name. The apex of a wildcard counts as a part of the wildcard."""
@@ -46,8 +46,8 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find_best_match(certificates: Iterable[SiteCertificate], name: str) -> NameMatch:
-    """Return the most specific match for a name. A placeholder never takes precedence."""
-    matches = (certificate.match(name) for certificate in certificates if not certificate.is_placeholder)
+    """Return the most specific match for a name, up to each certificate's `max_precedence`."""
+    matches = (min(certificate.match(name), certificate.max_precedence) for certificate in certificates)
     return max(matches, default=NameMatch.NONE)
 
 
@@ -56,7 +56,8 @@ class NewCertificate:
     """The certificate to install, whose files need not exist yet.
 
     `paths` are the certificate file and, if separate, the key file. `algorithm` is empty if unknown. `managed_folder`
-    has the agent's certificates.
+    has the agent's certificates, and `installed_files` are the agent's files for this certificate in any format. With
+    `replaces_exact`, existing certificates for an exact name don't take precedence over a wildcard.
     """
 
     names: Sequence[str]
@@ -64,6 +65,8 @@ class NewCertificate:
     algorithm: str = ""
     managed_folder: Path | None = None
     now: datetime | None = None
+    installed_files: Collection[Path] = ()
+    replaces_exact: bool = False
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
 
     @property
@@ -105,20 +108,23 @@ class NewCertificate:
         return self._certificates_by_file[file]
 
     def _load_certificate(self, file: Path) -> SiteCertificate:
-        if file == self.file:
+        if file == self.file or file in self.installed_files:
             return SiteCertificate(path=file, algorithm=self.algorithm, names=tuple(self.names), managed=True)
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
         leaf = read_leaf_certificate(file)
         if leaf is None:
             return SiteCertificate(path=file, managed=managed)
         parsed = x509.load_pem_x509_certificate(file.read_bytes())
+        max_precedence = NameMatch.WILDCARD if self.replaces_exact else NameMatch.EXACT
+        if parsed.issuer == parsed.subject and not managed:  # a placeholder, as packages create them
+            max_precedence = NameMatch.NONE
         return SiteCertificate(
             path=file,
             algorithm=leaf.encryption.partition("-")[0],
             names=tuple(map(str, leaf.names)),
             expired=self.now is not None and leaf.not_after <= self.now,
             managed=managed,
-            is_placeholder=parsed.issuer == parsed.subject and not managed,
+            max_precedence=max_precedence,
         )
 
 

@@ -9,12 +9,13 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.domain.hosts.verification import is_name_covered
-from acme_manager.setup.web_servers.key_types import SiteCertificate
+from acme_manager.setup.web_servers.key_types import NameMatch, SiteCertificate
 from acme_manager.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS
 
 Address = tuple[str, int]
 ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 _PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
+REPLACE_ADVICE = "To switch to the wildcard, end the install command with `sudo sh -s -- -replace`"
 UNKNOWN_NAME = ""
 """Stands for all names that no site and no certificate has, and for clients without SNI."""
 
@@ -37,6 +38,13 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     def gets_file(self, file: Path) -> bool:
         """Return True if the name gets this certificate after the change."""
         return any(certificate.path == file for certificate in self.after)
+
+    def find_overriding_file(self, new: SiteCertificate) -> Path | None:
+        """Return the certificate for the exact name that stays although a wildcard of `new` covers the name."""
+        if new.match(self.name) is not NameMatch.WILDCARD:
+            return None
+        exact = (certificate.path for certificate in self.after if certificate.match(self.name) is NameMatch.EXACT)
+        return next(exact, None)
 
 
 def compare_listeners(
@@ -98,6 +106,8 @@ def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) 
     if kept:
         heading = "These names will not get the new certificate, although the certificate covers them:"
         notes.append("\n".join([heading, *dict.fromkeys(kept)]))
+    if any(outcome.find_overriding_file(new) for outcome in outcomes):
+        notes.append(f"A certificate for the exact name takes precedence. {REPLACE_ADVICE}.")
     return notes
 
 

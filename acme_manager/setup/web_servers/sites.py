@@ -11,7 +11,7 @@ import msgspec
 from acme_manager.domain.hosts.verification import get_covering_wildcard, is_name_covered
 from acme_manager.setup.web_servers.change import WebServerRefused
 from acme_manager.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
-from acme_manager.setup.web_servers.routing import Address, Listener
+from acme_manager.setup.web_servers.routing import REPLACE_ADVICE, Address, Listener
 from acme_manager.web_config.model import Directive
 
 
@@ -113,9 +113,7 @@ def _plan_first_tls_sites(
     if exact_names and (template is None or len(sites) == 1):
         raise WebServerRefused(
             f"no site needs this certificate, because a certificate for the exact name takes precedence for "
-            f"{', '.join(exact_names)}. Add a site for another name, and run the install command again. To switch a "
-            "site to the wildcard, end the install command with `sudo sh -s -- -web-server=none`, put the new files "
-            "into that site, and run a new install command"
+            f"{', '.join(exact_names)}. {REPLACE_ADVICE}"
         )
     if template is None:
         raise WebServerRefused(

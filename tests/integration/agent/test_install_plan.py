@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import attrs
 import pytest
 
 from acme_manager.setup.web_servers.routing import UNKNOWN_NAME, format_outcome_notes
@@ -92,3 +93,17 @@ async def test_plan_lists_exactly_the_names_that_change(kind, scenario, snippets
         assert listed & set(PROBED_NAMES) == changed - set(new.names)
         assert ("clients will get TLS errors" in note) == (APEX in changed and after[APEX] == "pay")
     assert {name: after[name] for name in expected} == expected
+
+
+@pytest.mark.parametrize("kind", ["nginx", "apache", "haproxy", "caddy"])
+async def test_wildcard_replaces_exact_certificates_on_request(kind, tmp_path, monkeypatch):
+    files = {label: tmp_path / f"agent/{label}.pem" for label in ("pay", "apex", "other", "wildcard")}
+    labels = {write_certificate(file, *CERTIFICATES[label]): label for label, file in files.items()}
+    server = WebServer(kind, tmp_path, monkeypatch)
+    server.configure_sites([(CERTIFICATES[label][1], [files[label]]) for label in ("pay", "apex", "other")])
+    new = attrs.evolve(server.describe(files["wildcard"], *CERTIFICATES["wildcard"]), replaces_exact=True)
+    assert server.apply(new).served_files == {files["wildcard"], files["other"]}
+    assert not server.apply(new).edits
+    async with server.running():
+        served = {name: labels.get(server.fetch_certificate(name)) for name in (PAY, APEX, WWW, OTHER)}
+    assert served == {PAY: "wildcard", APEX: "wildcard", WWW: "wildcard", OTHER: "other"}

@@ -186,3 +186,37 @@ async def test_move_to_a_covering_certificate_is_no_error(
     assert not host.server.calls
     monkeypatch.setattr("acme_manager.agent.inspection.find_config_file_referencing", lambda _paths: "nginx.conf")
     assert (await host.run()).exit_code == INCOMPLETE
+
+
+async def test_files_follow_the_replacement_of_a_renamed_certificate(host: Host) -> None:
+    host.configure(INSTALL)
+    for name, uid in (("shared", "1"), ("renamed", "1"), ("renamed", "2")):
+        host.server.stored.clear()
+        pem = await issue(host, name=name, uid=uid)
+        await run_actions(host, pull_only=True)
+        assert host.text("shared.crt") == pem
+    assert not (host.certificates / "renamed.crt").exists()
+
+
+@pytest.mark.parametrize("entries", [[INSTALL], []])
+async def test_both_ids_during_a_rename_get_one_set_of_files(host: Host, entries: list[dict[str, str]]) -> None:
+    await issue(host, name="renamed")
+    await issue(host)
+    host.configure(*entries)
+    for _ in range(2):
+        await run_actions(host, pull_only=True)
+        assert len(list(host.certificates.glob("*.key"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("reference", "fields"),
+    [("shared", {}), ("ca/www.example.com", {"name": ""}), ("shared", {"name": "renamed", "granted_as": "shared"})],
+)
+async def test_entry_can_have_the_id_with_the_owner(host: Host, reference: str, fields: dict[str, str]) -> None:
+    pem = await issue(host, **fields)
+    host.configure({"install": f"bob/{reference}"})
+    assert (await host.run()).exit_code == INCOMPLETE
+    host.configure({"install": f"alice/{reference}"})
+    await run_actions(host)
+    assert host.text(f"alice/{reference}.crt") == pem
+    assert await run_actions(host) == ["keep"]

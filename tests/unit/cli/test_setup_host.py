@@ -10,11 +10,14 @@ from pathlib import Path
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from acme_manager.agent.apply import PlannedStepResult
+from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.cli import setup_host
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
@@ -83,7 +86,7 @@ def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str
     monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: code)
     file = AgentInstallation(root).get_certificate_dir() / f"{name}.fullchain.pem"
     write_certificate(file, algorithm, [domain])
-    file.with_name(f"{name}.key").touch()
+    file.with_name(f"{Path(name).name}.key").touch()
     return file
 
 
@@ -94,7 +97,7 @@ def test_summary_says_who_renews_the_certificate(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, promise: str, *, imported: bool
 ) -> None:
     offer(monkeypatch, tmp_path, "shop", "ECDSA")
-    certificate = Certificate(imported=imported, expires="2031-05-06 07:08:09 +0000 UTC")
+    certificate = Certificate(owner="alice", name="shop", imported=imported, expires="2031-05-06 07:08:09 +0000 UTC")
     step = CertificatePlanInput(identity="shop", server_certificate=certificate).make_keep_step("up to date")
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=step)])
     monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
@@ -346,3 +349,90 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     (tmp_path / "link.conf").symlink_to("nginx.conf")
     instances.append([tmp_path / "link.conf"])
     assert setup("-dry-run")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "uid", "renamed_to", "expected"),
+    [
+        pytest.param("www", "1", "", ["www"], id="another format"),
+        pytest.param("star", "1", "", ["www"], id="renamed"),
+        pytest.param("www", "2", "", ["www"], id="replacement"),
+        pytest.param("www", "2", "www-old", ["www", "alice/www"], id="successor"),
+    ],
+)
+def test_each_certificate_has_one_entry(
+    setup: Setup,
+    nginx_site: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    name: str,
+    uid: str,
+    renamed_to: str,
+    expected: list[str],
+) -> None:
+    places = AgentInstallation(nginx_site.parent)
+    old_file = offer(monkeypatch, places.path, "www", "RSA").with_name("www.crt")
+    assert setup("-web-server=none")[0] == 0
+    write_certificate(old_file, "ECDSA" if renamed_to else "RSA", ["a.test"])
+    nginx_site.write_text(
+        f"server {{ listen 443 ssl; server_name a.test; ssl_certificate {old_file}; ssl_certificate_key key; }}\n"
+    )
+    request = {"issuer": "le", "domain": "a.test"}
+    state = AgentState(certificates={"www": CertificateStateEntry(**request, name="www", uid="1")})
+    old_file.with_name(STATE_FILE_NAME).write_text(serialize_state_file(state))
+    new_file = offer(monkeypatch, places.path, expected[-1], "ECDSA")
+    enrollment = HostEnrollment("alice", ["a.test"], {**request, "name": name}, "", "ec256", uid)
+    if renamed_to:
+        renamed = Certificate(**request, owner="alice", name=renamed_to, uid="1")
+        enrollment = replace(enrollment, readable_certificates=[renamed])
+    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+
+    code, output = setup("-yes")
+    assert code == 0, output
+    assert [entry["install"] for entry in yaml.safe_load(places.config.read_text())["certificate"]] == expected
+    assert str(new_file) in nginx_site.read_text()
+    assert str(old_file) not in nginx_site.read_text()
+    assert ("no longer served" in output) == bool(renamed_to)
+
+
+def test_setup_fails_if_the_agent_installs_another_certificate(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offer(monkeypatch, tmp_path, "www", "ECDSA")
+    subject = CertificatePlanInput(identity="www", server_certificate=Certificate(owner="alice", name="old"))
+    outcome = AgentRunResult(step_results=[PlannedStepResult(step=subject.make_keep_step("up to date"))])
+    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
+    code, output = setup("-web-server=none")
+    assert code == 1
+    assert "installs alice/old instead of alice/www" in output
+
+
+def test_replace_moves_a_site_to_the_wildcard_and_can_be_undone(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    nginx_site.write_text("server { listen 80; server_name www.a.test; }\n")
+    own = offer(monkeypatch, tmp_path, "www", "RSA", "www.a.test")
+    assert setup("-yes")[0] == 0
+    before = nginx_site.read_text()
+    offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    assert "sudo sh -s -- -replace" in setup("-yes")[1]
+    assert nginx_site.read_text() == before
+    assert f"{own} is no longer served" in setup("-yes", "-replace")[1]
+    assert nginx_site.read_text().split() == before.replace("/www.", "/all.").split()
+    assert setup("-undo", "-yes")[0] == 0
+    assert nginx_site.read_text() == before
+
+
+@pytest.mark.usefixtures("nginx_site")
+def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_name(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
+    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: ["haproxy"])
+    own = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("own.pem")
+    write_certificate(own, "ECDSA", ["www.a.test", "b.test"])
+    haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt {own}\n")
+    code, output = setup("-yes", "-replace")
+    assert code == 1
+    assert f"would still serve {own}" in output
