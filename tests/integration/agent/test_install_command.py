@@ -38,6 +38,9 @@ async def check_wildcard_installation(node: Node, host, admin: Administrator, ex
     assert done.stdout.count("is not served") == 1, done.stdout  # the check at port 1
     served = [served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")]
     assert served == [*exact, wildcard]
+    done = await host.enter(await admin.line("alice/wildcard"), "-yes", "-replace")
+    assert done.returncode == 0, done.stdout
+    assert {served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")} == {wildcard}
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
@@ -86,7 +89,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
                 host.folder / "etc/acme-manager/token"
             ]
 
-        with case("a wildcard leaves the exact names their certificates"):
+        with case("a wildcard leaves the exact names their certificates, unless -replace is set"):
             await check_wildcard_installation(site.node, host, admin, [issued, other])
 
         with case("only the files"):

@@ -95,7 +95,7 @@ async def test_plan_lists_exactly_the_names_that_change(kind, scenario, snippets
     assert {name: after[name] for name in expected} == expected
 
 
-@pytest.mark.parametrize("kind", ["nginx", "apache", "haproxy", "caddy"])
+@pytest.mark.parametrize("kind", KINDS)
 async def test_wildcard_replaces_exact_certificates_on_request(kind, tmp_path, monkeypatch):
     files = {label: tmp_path / f"agent/{label}.pem" for label in ("pay", "apex", "other", "wildcard")}
     labels = {write_certificate(file, *CERTIFICATES[label]): label for label, file in files.items()}
