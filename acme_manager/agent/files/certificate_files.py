@@ -171,8 +171,8 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             FileToInstall(public_path=paths.key, content=parts.key.encode(), mode=key_mode),
             FileToInstall(public_path=paths.certificate, content=converted.certificate.encode(), mode=certificate_mode),
         ]
-        # A bundle has the chain after the leaf.
-        needs_chain_file = not bundle or configured.file_bundle is False
+        # Services on a host that has not asked for a bundle may read the chain file, whatever the server's setting.
+        needs_chain_file = not (bundle and configured.bundle)
         if (converted.chain and needs_chain_file) or _is_referenced_by_service_config(paths, paths.chain):
             chain = (converted.chain or self._read_file_text(paths.chain)).encode()
             files.append(FileToInstall(public_path=paths.chain, content=chain, mode=certificate_mode))

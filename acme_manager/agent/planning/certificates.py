@@ -312,8 +312,8 @@ def plan_file_update(
         return subject.make_step(
             StepAction.FETCH, "the certificate file is missing" if missing else _OTHER_VERSION_REASON
         )
-    is_unbundled_here = subject.configured is not None and subject.configured.file_bundle is False
-    if disk.chain is FileState.MISSING and (is_unbundled_here or not server_certificate.bundle):
+    wants_bundle = subject.configured is not None and subject.configured.bundle
+    if disk.chain is FileState.MISSING and not (wants_bundle and server_certificate.bundle):
         return subject.make_step(StepAction.FETCH, "the chain file is missing")
     if disk.has_outdated_chain:
         return subject.make_step(StepAction.FETCH, "the server has a renewed CA certificate")

@@ -117,6 +117,31 @@ async def test_pull_only_request_adds_a_chain_but_never_removes_one(host: Host, 
     assert host.text("shared.crt").count("BEGIN") == 2
 
 
+@pytest.mark.parametrize("entries", [[], [REQUEST], [REQUEST | {"bundle": False}], [INSTALL]])
+async def test_host_that_asks_for_no_bundle_has_the_chain_file(host: Host, entries: list[dict[str, Any]]) -> None:
+    pem = await issue(host, bundle=True)
+    host.configure(*entries)
+    for _ in range(2):
+        await run_actions(host, pull_only=True)
+        assert host.text("shared.crt") == pem
+        assert host.text("shared.ca.crt") == host.server.stored["shared"].ca_issuer
+        assert await run_actions(host, pull_only=True) == ["keep"]
+        host.lose("shared.ca.crt")
+
+
+async def test_installed_bundle_gets_its_chain_file_with_the_next_version(host: Host) -> None:
+    await issue(host, bundle=True)
+    host.configure(REQUEST | {"bundle": True})  # the files that earlier releases wrote for every bundle
+    await run_actions(host, pull_only=True)
+    host.configure(REQUEST)
+    assert await run_actions(host, pull_only=True) == ["keep"]
+    assert not (host.certificates / "shared.ca.crt").exists()
+    host.server.stored.clear()
+    await issue(host, bundle=True)
+    await run_actions(host, pull_only=True)
+    assert host.text("shared.ca.crt")
+
+
 async def test_rolled_back_version_with_an_added_chain_is_not_installed_again(host: Host) -> None:
     pem = await issue(host)
     entry = INSTALL | {"bundle": True}
