@@ -248,6 +248,10 @@ class ElectionDriver:
         """Wait until another node leads. The caller sets a timeout."""
         await self._wait_for_leader_condition(lambda: self.get_leader_name() not in {None, self._name})
 
+    async def wait_until_renewals_end(self) -> None:
+        """After leaving, wait until the leader has removed this voter, or is gone. The caller sets a timeout."""
+        await self._wait_for_leader_condition(lambda: self.get_leader_name() is None)
+
     async def mark_fence_vacant(self) -> None:
         """After `resign`, mark the fence record as vacant, so that the next node can start without the others."""
         while (write := self._state_machine.build_vacancy_write(*await self._fences.read())) is not None:

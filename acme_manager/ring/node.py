@@ -229,10 +229,14 @@ class Ring(Cluster):
         return any(peer.name in self.voters for peer in self.member_registry.list_live_peers())
 
     async def leave(self) -> None:
-        """Leave the ring. The caller sets a timeout."""
+        """Leave the ring, and keep voting while the leader needs this vote. The caller sets a timeout."""
         if not self.settings.keep_on_shutdown:
             self.replica.remove_node_attributes()
         await self.swim.leave()
+        # The leader removes one voter per storage write, and needs a majority until the last write.
+        live_voters = [peer for peer in self.member_registry.list_live_peers() if peer.name in self.voters]
+        if len(live_voters) < majority_size(len(self.voters)):
+            await self.election.wait_until_renewals_end()
 
     # --- the shared map
 

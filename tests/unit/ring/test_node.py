@@ -181,6 +181,25 @@ def test_last_of_three_keeps_leading_after_others_stop_in_turn(seed: int) -> Non
     virtually(scenario, seed)
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("pause_seconds", [0.0, 0.15])
+def test_leader_with_slow_storage_keeps_its_term_when_all_followers_stop(seed: int, pause_seconds: float) -> None:
+    async def scenario(world: World) -> None:
+        await world.cluster(5)
+        leader = await world.agreed()
+        followers = random.Random(seed).sample(world.followers(), 4)
+        world.fences.delay = 0.6
+        for node in followers:
+            node.stop.set()
+            await trio.sleep(pause_seconds)
+        await until(lambda: all(node.ended.is_set() for node in followers), 3.1)
+        await trio.sleep(5)
+        assert leader.ring.voters == (leader.name,)
+        assert leader.ring.election.terms_lost == 0
+
+    virtually(scenario, seed)
+
+
 def reported_leader(node: Running) -> tuple[int | None, str | None]:
     figures = node.ring.get_statistics()
     return figures["leader_term"], figures["leader_since"]
