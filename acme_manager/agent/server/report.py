@@ -24,6 +24,7 @@ from acme_manager.domain.times import format_rfc3339, format_unix_seconds
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
+_TRUNCATION_MARK = " [truncated]"
 
 _DISCOVERY_REPORT_INTERVAL_SECONDS = 86400.0
 _REPORT_INTERVAL_SECONDS = 3600.0  # the server counts a host as offline after a week without a report
@@ -212,7 +213,15 @@ def _join_names_within_limit(names: Sequence[str]) -> str:
 
 
 def sanitize_report_text(text: str) -> str:
-    """Replace unprintable characters, and truncate the text to the length that a report allows."""
-    return "".join(character if character.isprintable() else "?" for character in text)[
-        : host_report.MAX_REASON_CHARACTERS
-    ]
+    """Replace unprintable characters, and truncate the text to the length that a report allows.
+
+    A truncated text ends after a clause if little is lost that way, because a part of a command is another command.
+    """
+    printable = "".join(character if character.isprintable() else "?" for character in text)
+    if len(printable) <= host_report.MAX_REASON_CHARACTERS:
+        return printable
+    truncated = printable[: host_report.MAX_REASON_CHARACTERS - len(_TRUNCATION_MARK)]
+    clause_end = max(truncated.rfind(". "), truncated.rfind("; "))
+    if clause_end > len(truncated) // 2:
+        truncated = truncated[:clause_end]
+    return truncated + _TRUNCATION_MARK

@@ -14,7 +14,12 @@ from acme_manager.agent.config.model import AgentConfig, CommonSection, Configur
 from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState, PlanInput
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.server.report import HostReportSender, build_host_report, get_reported_host_name
+from acme_manager.agent.server.report import (
+    HostReportSender,
+    build_host_report,
+    get_reported_host_name,
+    sanitize_report_text,
+)
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain.certificates.certificate import Certificate
@@ -61,7 +66,7 @@ def test_report_has_installed_and_served_certificates() -> None:
     assert (report.host, report.version) == ("web1", __version__)
     (installed,) = report.certificates
     assert installed.served is not None
-    assert installed.served.why == "shows?" + "x" * 494
+    assert installed.served.why == "shows?" + "x" * 482 + " [truncated]"
     assert attrs.evolve(installed, served=None) == told.InstalledCertificate(
         issuer="le",
         domain="www.example.com",
@@ -141,3 +146,9 @@ async def test_rejected_report_is_harmless(error: Exception, sent: int, lines: i
         for now in (0, 60):
             await reporter.send_report_if_due(server, told.AgentHostReport(host="a"), now)
     assert (len(server.taken), len(logs)) == (sent, lines)
+
+
+def test_long_reason_is_not_cut_within_a_command() -> None:
+    reason = "x" * (told.MAX_REASON_CHARACTERS - 30)
+    assert sanitize_report_text(f"{reason}; run: acme-manager-client delete www") == f"{reason} [truncated]"
+    assert len(sanitize_report_text(f"Failed. {reason * 2}")) == told.MAX_REASON_CHARACTERS
