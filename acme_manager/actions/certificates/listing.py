@@ -323,6 +323,10 @@ def encode_certificate_metadata(
             fields["uid"] = binding.uid
         if binding and binding.granted_id != certificate.key.partition("/")[2]:
             fields["granted_as"] = binding.granted_id
+        elif binding and binding.first_granted_as:
+            namesake = services.impact.deps.state.certificates.get(f"{certificate.owner}/{binding.first_granted_as}")
+            if namesake is None or not access.covers(namesake):
+                fields["granted_as"] = binding.first_granted_as
         return fields
 
     return services.renewal.plans.encode_list_entries(certificates, get_extra_fields)

@@ -202,7 +202,9 @@ def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertifi
     services = current_services()
     owner = caller.username
     certificates = services.activity.reports.serials.certificates
-    former_keys = {key for binding in caller.bindings for key in (binding.former_key, f"{owner}/{binding.granted_as}")}
+    former_keys = set[str]()
+    for binding in caller.bindings:
+        former_keys |= {binding.former_key, f"{owner}/{binding.granted_as}", f"{owner}/{binding.first_granted_as}"}
     own_keys = {key for key in former_keys if certificates.get(key) is None}
     for previous in services.activity.reports.reports_of_host(owner, host):
         if set(previous.senders) == {caller.id}:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import Certificate
 
@@ -12,6 +15,7 @@ class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_default
 
     - `key`, `former_key`: where to look the certificate up. A binding moves before its certificate is renamed.
     - `granted_as`: after a rename, the ID without the owner under which the certificate was granted.
+    - `first_granted_as`: after another grant under a new ID, the first ID, which the host's entry may still have.
     - `issuer`, `names`: what a replacement may have. Empty if the token's patterns say that.
     """
 
@@ -19,14 +23,25 @@ class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_default
     uid: str
     former_key: str = ""
     granted_as: str = ""
+    first_granted_as: str = ""
     issuer: str = ""
     names: tuple[str, ...] = ()
 
     @classmethod
     def for_certificate(cls, certificate: Certificate) -> CertificateBinding:
         """Return a binding that needs no patterns to recognize a replacement."""
-        names = tuple(map(str, certificate.identifiers))
-        return cls(key=certificate.key, uid=certificate.ref.uid, issuer=certificate.issuer, names=names)
+        return cls(key=certificate.key, uid=certificate.ref.uid).with_issuer_and_names(certificate)
+
+    def with_issuer_and_names(self, certificate: Certificate) -> CertificateBinding:
+        """Return the binding that accepts a replacement with the issuer and names of this certificate."""
+        return replace(self, issuer=certificate.issuer, names=tuple(map(str, certificate.identifiers)))
+
+    def with_first_granted_id(self, previous_bindings: Iterable[CertificateBinding]) -> CertificateBinding:
+        """Return a new binding with the ID under which the token first got the certificate or its predecessor."""
+        for previous in previous_bindings:
+            if previous.key == self.key:
+                return replace(self, first_granted_as=previous.first_granted_as or previous.granted_as)
+        return self
 
     @property
     def granted_id(self) -> str:
@@ -39,5 +54,5 @@ class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_default
         return (self.key, self.former_key) if self.former_key else (self.key,)
 
     def accepts_replacement(self, certificate: Certificate) -> bool:
-        """Return True if a certificate has the granted issuer, and no other than the granted names."""
+        """Return True if a certificate has the binding's issuer, and no other than the binding's names."""
         return certificate.issuer == self.issuer and set(map(str, certificate.identifiers)) <= set(self.names)

@@ -229,7 +229,11 @@ class Token:
 
     def with_added_certificates(self, refs: Iterable[Ref]) -> Token:
         """Return the token bound to further certificates, whose names and issuers its patterns repeat."""
-        added = {ref.name: CertificateBinding(key=ref.name, uid=ref.uid) for ref in refs}
+        return self.with_added_bindings(CertificateBinding(key=ref.name, uid=ref.uid) for ref in refs)
+
+    def with_added_bindings(self, bindings: Iterable[CertificateBinding]) -> Token:
+        """Return the token with further bindings, which replace its bindings with the same keys."""
+        added = {binding.key: binding.with_first_granted_id(self.bindings) for binding in bindings}
         kept = (binding for binding in self.bindings if binding.key not in added)
         return self.with_bindings((*kept, *added.values())) if added else self
 

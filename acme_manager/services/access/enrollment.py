@@ -23,7 +23,7 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
-from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
@@ -313,23 +313,43 @@ class HostTokenBinder:
                         bound_count += 1
         return {"tokens": bound_count}
 
+    async def prepare_for_replacement(self, id: CertificateId) -> None:
+        """Store a certificate's last issuer and names in its bindings, so that these accept a replacement.
+
+        Call this before a deletion, because a revocation destroys the record. An error does not stop the deletion.
+        """
+        certificate = self.deps.state.certificates.get(id.key)
+        if certificate is None or not self.tokens.cluster_supports_format(formats.TOKEN_INSTALLS):
+            return
+        try:
+            await self._change_bound_tokens(certificate.ref.uid, partial(_record_issuer_and_names, certificate))
+        except AcmeManagerError as error:
+            _log.warning(
+                "the tokens that install a deleted certificate could not be updated. If a host does not get the "
+                "certificate's replacement, run a new install command on that host",
+                key=id.key,
+                error=error,
+            )
+
     async def update_bindings(self, certificate: Certificate) -> None:
         """Let bindings follow a replacement or a rename, and end them at a transfer.
 
         Call this before storing a certificate under an unused ID. Raises storage errors, StaleVersion.
         """
         for name in (certificate.ref.uid, certificate.key):
-            bound_tokens = await self.deps.references.find_records(
-                Relation.TOKEN_BOUND_TO_CERTIFICATE, name, self.deps.state.tokens
-            )
-            async for token in CooperativeIterator(bound_tokens):
-                with suppress(TokenNotFound):
-                    await self._bind_token(token, partial(self._follow_certificate, certificate))
+            await self._change_bound_tokens(name, partial(self._follow_certificate, certificate))
+
+    async def _change_bound_tokens(self, uid_or_key: str, change: Callable[[Token], Token]) -> None:
+        bound_tokens = await self.deps.references.find_records(
+            Relation.TOKEN_BOUND_TO_CERTIFICATE, uid_or_key, self.deps.state.tokens
+        )
+        async for token in CooperativeIterator(bound_tokens):
+            with suppress(TokenNotFound):
+                await self._bind_token(token, change)
 
     def _follow_certificate(self, certificate: Certificate, token: Token) -> Token:
         """Return a token with the bindings that it has once a certificate is stored under an unused ID."""
-        patterns = CertificateAccessFilter(token.username, token.domains, token.issuers)
-        is_covered = token.has_copied_patterns and patterns.covers(certificate)
+        is_covered = _is_covered_by_copied_patterns(certificate, token)
         bindings = []
         for binding in token.bindings:
             bound = find_bound_certificate(self.deps, binding)
@@ -367,6 +387,20 @@ class HostTokenBinder:
                     if value and access.covers(certificate_from_json(value)):
                         return True
         return False
+
+
+def _is_covered_by_copied_patterns(certificate: Certificate, token: Token) -> bool:
+    patterns = CertificateAccessFilter(token.username, token.domains, token.issuers)
+    return token.has_copied_patterns and patterns.covers(certificate)
+
+
+def _record_issuer_and_names(certificate: Certificate, token: Token) -> Token:
+    """Return the token with a binding that accepts a replacement of the certificate as it is now."""
+    bound = token.granted_access.find_binding(certificate)
+    if bound is None or bound.accepts_replacement(certificate) or _is_covered_by_copied_patterns(certificate, token):
+        return token
+    updated = bound.with_issuer_and_names(certificate)
+    return token.with_bindings(updated if binding == bound else binding for binding in token.bindings)
 
 
 def _is_unbound_host_token(token: Token) -> bool:

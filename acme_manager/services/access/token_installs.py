@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 import attrs
-from msgspec.structs import replace
 
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.token import Scope, Token
@@ -31,7 +30,8 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
     if old and old.has_copied_patterns:
         if (old.username, old.domains, old.issuers) == (token.username, token.domains, token.issuers):
             unchanged = unbound.with_bindings(current)
-            if installs is None or (installs and set(installs) == set(unchanged.installs)):
+            grants_successor = any(_has_unbound_successor(deps, binding) for binding in current)
+            if installs is None or (installs and set(installs) == set(unchanged.installs) and not grants_successor):
                 return unchanged
             unbound = attrs.evolve(unbound, domains=(), issuers=())  # nobody has granted these patterns
         elif installs is None:
@@ -52,7 +52,11 @@ def find_bound_certificate(deps: NodeDeps, binding: CertificateBinding) -> Certi
     return next((certificate for certificate in candidates if certificate.ref.uid == binding.uid), None)
 
 
-def _bind(deps: NodeDeps, owner: str, reference: str, current: Iterable[CertificateBinding]) -> CertificateBinding:
+def _has_unbound_successor(deps: NodeDeps, binding: CertificateBinding) -> bool:
+    return find_bound_certificate(deps, binding) is None and deps.state.certificates.get(binding.key) is not None
+
+
+def _bind(deps: NodeDeps, owner: str, reference: str, current: Collection[CertificateBinding]) -> CertificateBinding:
     """Return the binding for an ID, with or without the owner, or for the domain of a certificate without a name."""
     granted = {binding.granted_id: binding for binding in current}
     issuers = {*deps.context.settings.issuers, IMPORTED_ISSUER}
@@ -62,7 +66,7 @@ def _bind(deps: NodeDeps, owner: str, reference: str, current: Iterable[Certific
         certificates = list(filter(None, (deps.state.certificates.get(f"{owner}/{id}") for id in ids)))
         bound = find_bound_certificate(deps, kept) if kept else None
         if kept and bound and not kept.names:  # the token's patterns had the names
-            return replace(kept, issuer=bound.issuer, names=CertificateBinding.for_certificate(bound).names)
+            return kept.with_issuer_and_names(bound)
         if kept and (bound or not certificates):
             return kept
         if len(certificates) > 1:
@@ -71,7 +75,7 @@ def _bind(deps: NodeDeps, owner: str, reference: str, current: Iterable[Certific
                 f"several certificates have the domain '{reference}': choose from {choices}", "installs"
             )
         if certificates and not is_server_certificate(certificates[0]):
-            return CertificateBinding.for_certificate(certificates[0])
+            return CertificateBinding.for_certificate(certificates[0]).with_first_granted_id(current)
     raise InvalidRequest(
         f"'{owner}' has no certificate '{reference}' to install: request the certificate first, and give its name, or "
         "ISSUER/DOMAIN",

@@ -305,7 +305,7 @@ class Tokens:
             if is_requesting and self.cluster_supports_format(formats.TOKEN_INSTALLS):
                 token = attrs.evolve(token, has_read_only_bindings=True, domains=token.domains or ("*",))
             if token.has_read_only_bindings:
-                token = token.with_bindings((*token.bindings, CertificateBinding.for_certificate(certificate)))
+                token = token.with_added_bindings([CertificateBinding.for_certificate(certificate)])
             else:
                 domains = _merge_unique(token.domains, names)
                 token = attrs.evolve(token, domains=domains, issuers=_merge_unique(token.issuers, issuers))

@@ -38,6 +38,7 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.services.access.enrollment import HostTokenBinder
 from acme_manager.services.activity.attempts import DELETED, RUNNING
 from acme_manager.services.audit.context import acting_for, get_current_origin
 from acme_manager.services.certificate_store.archive import (
@@ -129,6 +130,7 @@ class DeletionService:
     certificates: CertificateService
     deps: NodeDeps
     issuing: IssuanceService
+    token_binder: HostTokenBinder
     pending_deletions: Collection[PendingDeletion]
     pending_serial_revocations: Collection[PendingSerialRevocation]
 
@@ -411,6 +413,7 @@ class DeletionService:
 
     async def _delete_without_revoking(self, id: CertificateId, deletion: Deletion, _job: Job[None]) -> None:
         await self.issuing.open_orders.withdraw(id)
+        await self.token_binder.prepare_for_replacement(id)
         async with self.deps.jobs.record_locks.hold(id.key):
             await self.revocations.save_copies_for_revocation(id, include_current=True)
             await self.revocations.archiver.archive_before_deletion(id, deletion)
@@ -479,6 +482,7 @@ class DeletionService:
                 versions = [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
             await self.revocations.revoke_versions(id, versions, reason)
             await self.issuing.open_orders.withdraw(id)
+            await self.token_binder.prepare_for_replacement(id)
             async with self.deps.jobs.record_locks.hold(id.key):
                 await self.revocations.versions.destroy_versions(id, versions)
                 # If the newest version was already destroyed, an earlier leader has revoked it.

@@ -107,6 +107,7 @@ def build_certificate_services(
         deps=deps,
         certificates=certificates,
         issuing=issuing,
+        token_binder=access.host_token_binder,
         pending_deletions=deps.collections.open(PENDING_DELETIONS),
         pending_serial_revocations=deps.collections.open(PENDING_REVOCATIONS),
     )

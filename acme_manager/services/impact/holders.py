@@ -33,6 +33,7 @@ from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.concurrency import CooperativeIterator
 
 UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know
+_AGENT_PROGRAM_NAME = "acme-manager-client"
 
 
 class MonitoredEndpoints(Protocol):
@@ -99,6 +100,7 @@ class HolderFinder:
     references: ReferenceIndex
     reports: HostReportRegistry
     fetches: CertificateFetchLog
+    tokens: ObservableTable[Token]
     host_access: HostAccessInspector
     authorization: CertificateAuthorizer
     acme_clients: AcmeClientQueries
@@ -167,7 +169,8 @@ class HolderFinder:
         for fetch in self.fetches.latest_fetches(certificate.id):
             token_id = fetch.by.removeprefix("token ")
             is_agent = any(token_id in host.senders for host, _ in holdings)
-            if not is_agent and not fetch.by.startswith("ACME account"):
+            is_retired_agent = fetch.program_name == _AGENT_PROGRAM_NAME and self.tokens.get(token_id) is None
+            if not is_agent and not is_retired_agent and not fetch.by.startswith("ACME account"):
                 yield fetch
 
     def list_holdings_of_host(

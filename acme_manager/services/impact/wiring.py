@@ -30,6 +30,7 @@ def build_impact_analyzer(
         references=deps.references,
         reports=activity.reports,
         fetches=activity.fetches,
+        tokens=deps.state.tokens,
         host_access=host_access,
         authorization=authorization,
         acme_clients=acme_clients,

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.request_bodies import TokenParams
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.certificates.helpers import csr_for
 
@@ -178,3 +181,75 @@ async def test_previews_predict_no_outage_for_hosts_that_follow():
         await add_host(api, "older", certificate, installs=["shared"])
         assert (await preview("rename", certificates=["alice/shared"]))["hosts"] == ["older"]
         assert (await preview("transfer", certificates=["alice/shared"]))["hosts"] == ["bound", "older", "unbound"]
+
+
+async def enroll_host(api):
+    """Return the token that an install command gives a host for the shared certificate."""
+    certificate = api.services.impact.deps.state.certificates.get("alice/shared")
+    params = TokenParams(username="alice", scope=(Scope.READ,), domains=("example.com",), issuers=("test",))
+    token, bearer = await api.services.access.tokens.create_token(
+        params, (certificate.ref,), origin=CredentialOrigin(role=CreatorRole.ADMINISTRATOR), host="web1"
+    )
+    return {"id": token.id, "token": bearer}
+
+
+@pytest.mark.parametrize("revoke", ["true", "false"])
+@pytest.mark.parametrize("has_unrelated_successor", [False, True])
+async def test_replacement_is_compared_with_the_last_names(revoke, has_unrelated_successor):
+    async with open_api() as api:
+        await create_certificate(api, SHARED)
+        tokens = [await enroll_host(api), await create_token(api, installs=["shared"])]
+        edited = {**SHARED, "san": "more.example.net"}
+        await send(api, None, "PUT", "/certificate?owner=alice", edited)
+        await send(api, None, "DELETE", f"/certificate/shared?owner=alice&revoke={revoke}")
+        if has_unrelated_successor:
+            for _ in range(2):  # the second certificate replaces the first, which was never granted
+                await create_certificate(api, {**SHARED, "san": "secret.example.net"})
+                assert [await list_granted_ids(api, token) for token in tokens] == [{}, {}]
+                await send(api, None, "DELETE", "/certificate/shared?owner=alice")
+        await create_certificate(api, edited)
+        for token in tokens:
+            assert (await send(api, token, "GET", "/certificate/shared"))["private_key"]
+
+
+@pytest.mark.parametrize("name", ["shared", "www"])
+async def test_granting_a_successor_repairs_the_entry_with_the_first_name(name):
+    async with open_api() as api:
+        await create_certificate(api, SHARED)
+        tokens = [await enroll_host(api), await create_token(api, installs=["shared"])]
+        if name != "shared":
+            await rename(api, "alice/shared", f"alice/{name}")
+        await send(api, None, "DELETE", f"/certificate/{name}?owner=alice")
+        await create_certificate(api, {**OWN, "name": name})
+        for token in tokens:
+            await update_token(api, token, purpose="edited")
+            assert await list_granted_ids(api, token) == {}
+            assert (await update_token(api, token, installs=[name]))["installs"] == [name]
+            assert await list_granted_ids(api, token) == {name: None if name == "shared" else "shared"}
+
+
+async def test_earlier_granted_name_lasts_until_its_new_certificate_is_granted():
+    async with open_api() as api:
+        await create_certificate(api, SHARED)
+        token = await create_token(api, installs=["shared"])
+        await rename(api, "alice/shared", "alice/www")
+        await create_certificate(api, {**OWN, "name": "shared"})
+        await update_token(api, token, installs=["alice/www"])
+        assert await list_granted_ids(api, token) == {"www": "shared"}
+        await update_token(api, token, installs=["www", "shared"])
+        assert await list_granted_ids(api, token) == {"www": None, "shared": None}
+
+
+async def test_retired_agent_is_not_an_api_client():
+    async with open_api() as api:
+        await create_certificate(api, SHARED)
+        for program, is_revoked in (("acme-manager-client/1", True), ("acme-manager-client/2", False), ("curl", True)):
+            token = await create_token(api)
+            headers = {"Authorization": f"Bearer {token['token']}", "User-Agent": program}
+            await api.client.get("/api/v1/certificate/shared", headers=headers)
+            await api.services.activity.fetches.flush()
+            if is_revoked:
+                await send(api, None, "DELETE", f"/token/{token['id']}")
+        response = await send(api, None, "POST", "/impact", {"action": "delete", "certificates": ["alice/shared"]})
+        programs = {dependent["name"].split()[0] for dependent in response["impacts"][0]["dependents"]}
+        assert programs == {"acme-manager-client/2", "curl"}
