@@ -346,3 +346,8 @@ def test_san_list_grants_the_same_names_as_text() -> None:
     entry = CERTIFICATES[0] | {"san": ["a.example.com", "b.example.com"]}
     rights = settings.derive_token_rights([entry], pull_only=False)
     assert rights == settings.derive_token_rights(CERTIFICATES[:1], pull_only=False)
+
+
+@pytest.mark.parametrize(("reference", "expected"), [("www", ["www"]), ("web/www", ["www"]), ("shop/www", [])])
+def test_install_value_can_include_the_owner(reference: str, expected: list[str]) -> None:
+    assert token_rights.match_identities(reference, "web", ["www", "public/a.example"]) == expected

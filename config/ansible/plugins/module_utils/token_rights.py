@@ -20,10 +20,11 @@ def get_identity(certificate: Certificate) -> str:
     return certificate["id"].partition("/")[2]
 
 
-def match_identities(reference: str, identities: Collection[str]) -> list[str]:
-    """Return the identities that the value of `install` can mean. That value may be a domain without the issuer."""
-    if reference in identities:
-        return [reference]
+def match_identities(reference: str, owner: str, identities: Collection[str]) -> list[str]:
+    """Return the identities that the value of `install` can mean: an ID with or without the owner, or a domain."""
+    for candidate in (reference, reference.removeprefix(f"{owner}/")):
+        if candidate in identities:
+            return [candidate]
     return sorted(identity for identity in identities if identity.partition("/")[2] == reference.lower())
 
 

@@ -107,7 +107,8 @@ def resolve_installs(module: AnsibleModule, declared: Rights, current: Rights) -
     certificates = {get_identity(certificate): certificate for certificate in listing}
     identities = []
     for reference in declared["installs"]:
-        matches = match_identities(reference, current["installs"]) or match_identities(reference, certificates)
+        granted = match_identities(reference, owner, current["installs"])
+        matches = granted or match_identities(reference, owner, certificates)
         if len(matches) > 1:
             module.fail_json(msg=f"'install: {reference}' is ambiguous. Use one of these values: {', '.join(matches)}.")
         if not matches and module.params["pending_rights"]:
@@ -136,7 +137,8 @@ def plan_rights(module: AnsibleModule, token: dict[str, Any], declared: Rights) 
     if params["exclusive"] or is_subset(current, declared):
         return declared
     reported = [get_identity(deployment["certificate"]) for deployment in list_deployments(module, token["id"])]
-    identities = {*params["requested"], *params["removed"], *reported} - set(params["rights"]["installs"])
+    installs = {*params["rights"]["installs"], *declared["installs"]}
+    identities = {*params["requested"], *params["removed"], *reported} - installs
     listing = run_cli(module, "certificate", "list", f"--owner={params['owner']}")
     certificates = [certificate for certificate in listing if get_identity(certificate) in identities]
     planned = plan_transition(current, declared, certificates, params["requested"])
