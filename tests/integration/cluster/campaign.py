@@ -24,6 +24,7 @@ import trio
 from acme_manager.util.concurrency import run_in_background
 from tests.consistency import audit
 from tests.consistency.history import Operation
+from tests.consistency.records import TeamClient
 from tests.consistency.workload import Workload
 from tests.integration.cluster.clients import (
     OWNER,
@@ -133,6 +134,8 @@ async def run(
                 while await cluster.bao.keys(_ORDERS):  # noqa: ASYNC110 another process
                     await trio.sleep(0.2)
             if not forming.cancelled_caught:
+                team = await workload.create(TeamClient)  # the random writers may have created no team
+                await team.use_on_every_node()
                 violations = [
                     *await _find_violations(cluster, writers, readers, book),
                     *map(str, await workload.check_when_converged(_EQUAL)),
