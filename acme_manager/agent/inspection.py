@@ -37,7 +37,7 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.server.report import get_reported_host_name, list_other_hosts_using_certificate
 from acme_manager.agent.state.model import ConfigListing
 from acme_manager.agent.verification.probe import verify_served_certificate
-from acme_manager.agent.verification.service_config import find_config_file_referencing
+from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT, find_config_file_referencing
 from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, DeploymentVerifier
 from acme_manager.errors import ConfigInvalid
 from acme_manager.tls_probe.target import parse_probe_target
@@ -97,9 +97,7 @@ async def add_safety_checks(plan_input: PlanInput, context: RunContext, verifier
             find_config_file_referencing, get_certificate_paths(common, identity).list_public_paths()
         )
         if location:
-            in_use[identity] = (
-                f"{location} still refers to its files: configure that service to use another certificate"
-            )
+            in_use[identity] = _describe_config_reference(location)
     for identity in to_delete:
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             destination = await _find_destination_still_serving(identity, context)
@@ -111,6 +109,12 @@ async def add_safety_checks(plan_input: PlanInput, context: RunContext, verifier
         if outcome.failure:
             in_use[identity] = f"a destination may still use the certificate ({outcome.failure})"
     return replace(plan_input, other_hosts=other_hosts, rollback_unusable_reasons=unusable_reasons, in_use=in_use)
+
+
+def _describe_config_reference(location: str) -> str:
+    if location == SEARCH_TIMED_OUT:
+        return f"{SEARCH_TIMED_OUT}: the next run searches again"
+    return f"{location} still refers to its files: configure that service to use another certificate"
 
 
 async def _find_destination_still_serving(identity: str, context: RunContext) -> str:

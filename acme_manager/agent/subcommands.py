@@ -53,7 +53,7 @@ from acme_manager.agent.tables import (
     print_certificate_table,
     print_table_or_json,
 )
-from acme_manager.agent.verification.service_config import find_config_file_referencing
+from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT, find_config_file_referencing
 from acme_manager.domain.acme_server.client_guides import (
     find_acme_client_guide,
     load_acme_client_guides,
@@ -354,6 +354,10 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         entries = executor.context.state_file.entries
         files = get_certificate_paths(common, identity).list_public_paths() if common.certificate_dir else ()
         config_location = await trio.to_thread.run_sync(find_config_file_referencing, files)
+        if config_location == SEARCH_TIMED_OUT:
+            problem = f"{identity} was not deleted: {SEARCH_TIMED_OUT}. Run this command again"
+            print(problem)
+            return problem
         if config_location:
             replaced_by = entries[identity].replaced_by if identity in entries else ""
             replacement = f"the files of '{replaced_by}'" if replaced_by else "another certificate"

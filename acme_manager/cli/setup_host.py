@@ -467,7 +467,10 @@ class HostEnroller:
     def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
         gets_new_token = enrollment.readable_certificates is None
-        pull_only = gets_new_token or self._read_agent_flags(dict(os.environ)).pull_only
+        if gets_new_token:
+            pull_only = self.places.has_pull_only_flag() or self.places.has_request_entries()
+        else:
+            pull_only = self._read_agent_flags(dict(os.environ)).pull_only
         return trio.run(choose_enrolled_entry, self.places.load_config(pull_only=pull_only), enrollment)
 
     def run_agent_once(self) -> AgentRunResult:

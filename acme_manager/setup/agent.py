@@ -89,7 +89,9 @@ class AgentInstallation:
         """Write the server URL, key pin, API token and proxy settings. Only root can read the token and passwords."""
         self.token.parent.mkdir(parents=True, exist_ok=True)
         self._update_service_variables({"ACME_MANAGER_URL": f"{url}/api/v1"})
-        self._update_service_flags({_PULL_FLAG: True, _PIN_FLAG: pin})
+        self._update_service_flags({_PIN_FLAG: pin})
+        if self.has_request_entries():  # the token of an install command can't request certificates
+            self._update_service_flags({_PULL_FLAG: True})
         proxy = select_proxy_for_url(url, environ)
         if proxy:
             self._update_service_variables(get_proxy_variables(environ))
@@ -244,6 +246,14 @@ class AgentInstallation:
         if not self.config.exists():
             return AgentConfig()
         return load_agent_config(self.config, os.environ, pull=pull_only).config
+
+    def has_request_entries(self) -> bool:
+        """Return True if the agent's configuration has an entry without `install`. Raises ConfigInvalid."""
+        return any(not entry.install for entry in self.load_config(pull_only=False).certificates)
+
+    def has_pull_only_flag(self) -> bool:
+        """Return True if the service's flags include `-client.pull-only`. Raises Conflict."""
+        return any(name == _PULL_FLAG for name, _ in self._read_service_flags())
 
     def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""

@@ -59,11 +59,16 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
             f"{NO_LONGER_ON_SERVER_REASON}. The installed files are no longer renewed. {_GRANT_ADVICE}; "
             f"{format_delete_advice(subject.identity)}"
         )
+    if server_certificate is None and is_install_entry:
+        return subject.make_blocked_step(
+            "the certificate is not on the server, this token can't read it, or several certificates have that "
+            f"domain. {_GRANT_ADVICE}"
+        )
     if server_certificate is None:
         return subject.make_keep_step(
-            "the certificate is not on the server, this token can't read it, or several certificates have that "
-            f"domain. {_GRANT_ADVICE}",
-            blocked=is_install_entry,
+            "the certificate is not requested, because the agent runs with -client.pull-only: see 'Switch from "
+            "pull-only to full mode' in the manual. If the certificate is already on the server, this token can't "
+            f"read it. {_GRANT_ADVICE}"
         )
     if server_certificate.acme_account:
         reason = "only the ACME client that ordered the certificate has its key: install another certificate"

@@ -21,6 +21,7 @@ from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.util.files import get_file_fingerprints
 
 _CONFIG_ROOT = Path("/etc")
+SEARCH_TIMED_OUT = f"the search in {_CONFIG_ROOT} for services that use its files timed out"
 _CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
 _CERTIFICATE_EXTENSIONS = (b".pem", b".crt", b".cer")
 _COMMENT = re.compile(rb"^[ \t]*[#;].*", re.MULTILINE)
@@ -37,7 +38,7 @@ _IGNORED_NAMES = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|ori
 def find_config_file_referencing(files: Iterable[Path]) -> str:
     """Return the first configuration file that refers to one of `files` outside comments; "" if none does.
 
-    If the search times out, a reference is assumed, and the result describes the timeout.
+    If the search times out, a reference is assumed, and the result is `SEARCH_TIMED_OUT`.
     """
     escaped_paths = [re.escape(os.fsencode(file)) for file in files if file.exists()]
     if not escaped_paths:
@@ -54,7 +55,7 @@ def find_config_file_referencing(files: Iterable[Path]) -> str:
         search_thread.join(_SEARCH_TIMEOUT_SECONDS)
         if search_thread.is_alive():
             _HUNG_SEARCHES.append(search_thread)
-    return results[0] if results else f"a file in {_CONFIG_ROOT} that could not be read in time"
+    return results[0] if results else SEARCH_TIMED_OUT
 
 
 def find_certificates_in_service_settings(listener: TcpListener, folder: Path, identities: Collection[str]) -> set[str]:

@@ -40,6 +40,7 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
         bindings = list(current)
     else:
         bindings = [_bind(deps, token.username, reference.strip(), current) for reference in installs]
+        _reject_reused_names(deps, token.username, bindings)
     # A token without patterns must not get all certificates by losing its last binding.
     if bindings or (old and old.certificates and not unbound.domains):
         return attrs.evolve(unbound, has_read_only_bindings=True).with_bindings(bindings)
@@ -54,6 +55,23 @@ def find_bound_certificate(deps: NodeDeps, binding: CertificateBinding) -> Certi
 
 def _has_unbound_successor(deps: NodeDeps, binding: CertificateBinding) -> bool:
     return find_bound_certificate(deps, binding) is None and deps.state.certificates.get(binding.key) is not None
+
+
+def _reject_reused_names(deps: NodeDeps, owner: str, bindings: Collection[CertificateBinding]) -> None:
+    """Raise InvalidRequest if a renamed certificate is listed under both IDs, and another now has the earlier ID."""
+    granted_ids = {(binding.uid, binding.granted_id) for binding in bindings}
+    for binding in bindings:
+        current_id = binding.key.partition("/")[2]
+        if current_id == binding.granted_id or (binding.uid, current_id) not in granted_ids:
+            continue
+        namesake = deps.state.certificates.get(f"{owner}/{binding.granted_id}")
+        if namesake and namesake.ref.uid != binding.uid:
+            raise InvalidRequest(
+                f"for this token, '{binding.granted_id}' still means the certificate that was renamed to "
+                f"'{current_id}'. To grant the new {namesake.key} too, update the token without "
+                f"'{binding.granted_id}' first, and then with both IDs",
+                "installs",
+            )
 
 
 def _bind(deps: NodeDeps, owner: str, reference: str, current: Collection[CertificateBinding]) -> CertificateBinding:

@@ -169,8 +169,11 @@ class HolderFinder:
         for fetch in self.fetches.latest_fetches(certificate.id):
             token_id = fetch.by.removeprefix("token ")
             is_agent = any(token_id in host.senders for host, _ in holdings)
-            is_retired_agent = fetch.program_name == _AGENT_PROGRAM_NAME and self.tokens.get(token_id) is None
-            if not is_agent and not is_retired_agent and not fetch.by.startswith("ACME account"):
+            # The agent was retired, or its reports no longer list the certificate.
+            is_former_agent = fetch.program_name == _AGENT_PROGRAM_NAME and (
+                self.tokens.get(token_id) is None or self.reports.count_hosts_using_token(token_id) > 0
+            )
+            if not is_agent and not is_former_agent and not fetch.by.startswith("ACME account"):
                 yield fetch
 
     def list_holdings_of_host(

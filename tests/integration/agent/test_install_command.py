@@ -9,6 +9,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.agent.run import INCOMPLETE
 from tests.integration.agent.web_host import ADDRESS, PLAIN, SECRET, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import case, eventually, leaf, open_site
 from tests.parts.cluster import open_cluster
@@ -41,6 +42,18 @@ async def check_wildcard_installation(node: Node, host, admin: Administrator, ex
     done = await host.enter(await admin.line("alice/wildcard"), "-yes", "-replace")
     assert done.returncode == 0, done.stdout
     assert {served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")} == {wildcard}
+
+
+async def check_entry_changes(host) -> None:
+    """Remove the last entry, which installs mail.example.test, and then try a request entry."""
+    config = host.folder / "etc/acme-manager/client-config.yml"
+    remaining = config.read_text().rpartition("- install:")[0].rstrip().replace(f"    check: {ADDRESS}:1\n", "")
+    config.write_text(f"{remaining}\n")
+    assert await host.run_agent() == 0
+    assert not list(host.folder.rglob("pebble/mail.example.test*.key"))
+    config.write_text(f"{remaining}\n  - {{domain: api.example.test, issuer: pebble}}\n")
+    assert await host.run_agent() == INCOMPLETE
+    config.write_text(f"{remaining}\n")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
@@ -98,6 +111,9 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             assert done.returncode == 0, done.stdout
             assert f"its files: {host.folder}/" in done.stdout
             assert {path.suffix for path in host.folder.rglob("pebble/mail.example.test*")} >= {".pem", ".key"}
+
+        with case("the entries decide what the host has"):
+            await check_entry_changes(host)
 
         with case("a host that was removed comes back"):
             async with site.node.anonymous(**AS_ADMINISTRATOR) as api:

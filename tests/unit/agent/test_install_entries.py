@@ -14,6 +14,7 @@ from acme_manager.agent.files.formats import build_base64_csr, generate_private_
 from acme_manager.agent.matching import certificate_identity
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
 from acme_manager.errors import ConfigInvalid, InputRejected
 from tests.unit.agent.world import Host, host
 
@@ -165,6 +166,21 @@ async def test_unreadable_or_ambiguous_certificate_is_reported_at_once(
     (row,) = json.loads(capsys.readouterr().out)
     assert row["error"] == "not_readable"
     assert "--install" in (await host.run()).problems[0]
+
+
+async def test_search_timeout_keeps_the_files_and_blames_no_service(
+    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await issue(host)
+    host.configure(OWN, INSTALL)
+    await run_actions(host)
+    host.configure(OWN)
+    for module in ("inspection", "subcommands"):
+        monkeypatch.setattr(f"acme_manager.agent.{module}.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
+    assert "timed out: the next run searches again" in (await host.run()).problems[0]
+    assert await AgentSubcommands(runner=host.runner(yes=True)).run("delete", ["shared"]) == INCOMPLETE
+    assert "timed out. Run this command again" in capsys.readouterr().out
+    assert host.text("shared.key")
 
 
 async def test_subcommands_leave_the_certificate_on_the_server(host: Host) -> None:

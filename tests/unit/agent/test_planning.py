@@ -384,7 +384,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("nothing", "", {**PULLED, "present": {"acme_account": "caddy"}}),
         ("nothing", "", {**PULLED, "config_changes": DEVICE}),
         ("keep blocked", f"no longer lists .*; {BY_HAND}", {**PULLED, **NOT_THERE}),
-        ("keep", "^the certificate is not on the server", {**PULLED, **NOT_THERE, "entry": None}),
+        ("keep", "^the certificate is not requested, .*pull-only", {**PULLED, **NOT_THERE, "entry": None}),
         ("nothing", "", {**PULLED, **NOT_THERE, **UNCONFIGURED}),
         ("keep", "^up to date$", {**PULLED, **IN_USE}),
         ("keep", "^up to date$", {**PULLED, **IN_USE, **UNCONFIGURED}),

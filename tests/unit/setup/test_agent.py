@@ -30,7 +30,7 @@ def test_service_uses_the_connection_settings_of_the_setup(
     places.defaults.chmod(0o644)
     places.write_server_connection_settings("https://manager.test", "", "token", environ)
     text = read_text_file(places.defaults).replace("'", "").replace("\n\n", "\n")
-    head = "# mine\nACME_MANAGER_URL=https://manager.test/api/v1\nFLAGS=-client.pull-only\n"
+    head = "# mine\nACME_MANAGER_URL=https://manager.test/api/v1\nFLAGS=\n"
     assert (text, places.defaults.stat().st_mode & 0o777) == (head + written, mode)
 
 
@@ -83,6 +83,23 @@ def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(
         assert both == {**written, "common": {**written["common"], "reload": True}}
 
 
+@pytest.mark.parametrize(
+    ("flags", "entry", "is_pull_only"),
+    [
+        ("", "{install: www}", False),
+        ("-client.pull-only", "{install: www}", True),
+        ("", "{domain: a.test, issuer: ca}", True),
+    ],
+)
+def test_mode_of_a_host_that_enrolls_again(tmp_path: Path, flags: str, entry: str, is_pull_only: bool) -> None:
+    places = AgentInstallation(tmp_path)
+    places.write_server_connection_settings("https://manager.test", "", "old", {})
+    places.defaults.write_text(f"FLAGS={flags}\n")
+    places.config.write_text(f"common: {{certificate_dir: /certs/}}\ncertificate: [{entry}]\n")
+    places.write_server_connection_settings("https://manager.test", "", "new", {})
+    assert places.has_pull_only_flag() == is_pull_only
+
+
 def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_path: Path) -> None:
     places = AgentInstallation(tmp_path)
     places.defaults.parent.mkdir(parents=True)
@@ -90,5 +107,5 @@ def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_pa
     assert places.read_client_certificate_paths() == ("", "/old.key")
     places.write_server_connection_settings("https://manager.test", "", "token", {})
     places.write_client_certificate_flags("/new.crt", "/new.key")
-    flags = "-log.level debug -client.pull-only -client.tls-cert-file=/new.crt -client.tls-key-file=/new.key"
+    flags = "-log.level debug -client.tls-cert-file=/new.crt -client.tls-key-file=/new.key"
     assert f"FLAGS='{flags}'\n" in read_text_file(places.defaults)

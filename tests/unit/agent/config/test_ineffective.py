@@ -108,6 +108,7 @@ async def test_pull_only_plan_names_request_fields_that_differ_from_the_server(h
     host.configure(WWW | {"key_type": "rsa2048"}, {"domain": "new.example.com", "issuer": "ca"})
     reasons = {result.step.identity: result.step.reason for result in (await host.run(pull_only=True)).step_results}
     assert "key_type in the configuration is ignored with -client.pull-only" in reasons["ca/www.example.com"]
+    assert "not requested, because the agent runs with -client.pull-only" in reasons["ca/new.example.com"]
     assert "token update TOKEN_ID --install" in reasons["ca/new.example.com"]
 
 

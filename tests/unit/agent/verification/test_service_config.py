@@ -50,10 +50,7 @@ def test_hanging_config_counts_as_a_reference_and_blocks_one_search(
             service_config, "_read_small_file_or_empty", lambda path: bytes(reads.append(path) or drive.wait(PATIENCE))
         )
         for _ in range(3):
-            assert (
-                service_config.find_config_file_referencing([key])
-                == f"a file in {tmp_path} that could not be read in time"
-            )
+            assert service_config.find_config_file_referencing([key]) == service_config.SEARCH_TIMED_OUT
         assert len(reads) == 1
         drive.set()
         service_config._HUNG_SEARCHES[0].join(PATIENCE)

@@ -234,10 +234,24 @@ async def test_earlier_granted_name_lasts_until_its_new_certificate_is_granted()
         token = await create_token(api, installs=["shared"])
         await rename(api, "alice/shared", "alice/www")
         await create_certificate(api, {**OWN, "name": "shared"})
+        both = {"id": token["id"], "keep_secret": True, "installs": ["www", "shared"]}
+        assert "without 'shared' first" in str(await send(api, None, "PUT", "/token", both, 400))
         await update_token(api, token, installs=["alice/www"])
         assert await list_granted_ids(api, token) == {"www": "shared"}
         await update_token(api, token, installs=["www", "shared"])
         assert await list_granted_ids(api, token) == {"www": None, "shared": None}
+
+
+@pytest.mark.parametrize(("program", "dependent_count"), [("acme-manager-client/1", 0), ("curl", 1)])
+async def test_agent_that_dropped_a_certificate_is_not_an_api_client(program, dependent_count):
+    async with open_api() as api:
+        token = await add_host(api, "web1", await create_certificate(api, SHARED))
+        headers = {"Authorization": f"Bearer {token['token']}", "User-Agent": program}
+        await api.client.get("/api/v1/certificate/shared", headers=headers)
+        await api.services.activity.fetches.flush()
+        await add_host(api, "web1", await create_certificate(api, OWN), token=token)
+        response = await send(api, None, "POST", "/impact", {"action": "delete", "certificates": ["alice/shared"]})
+        assert len(response["impacts"][0]["dependents"]) == dependent_count
 
 
 async def test_retired_agent_is_not_an_api_client():
