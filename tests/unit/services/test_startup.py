@@ -149,7 +149,8 @@ async def test_a_deletion_is_done_on_return_unless_the_ca_has_to_revoke_first() 
         await world.removal.delete(EXAMPLE, revoke=True, wait=False)
         await settle(world)
         assert outcomes(world)[0] == ("deleted", "revocation and deletion")
-        assert [step["step"] for step in world.certificates.get_attempts(EXAMPLE)[0]["steps"]] == ["revoked", "revoked"]
+        # The certificate that was deleted first has another identity, and stays valid.
+        assert [step["step"] for step in world.certificates.get_attempts(EXAMPLE)[0]["steps"]] == ["revoked"]
         assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
 

@@ -17,6 +17,7 @@ from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.providers import DnsProviderWithTiming
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.dns.sources.builtin import ProviderFactory
+from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, PrivateKey, create_csr, generate_private_key
@@ -479,11 +480,13 @@ async def test_lookups_are_bounded_for_too_many_names(preflight_setup: Preflight
 
 async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight_setup: PreflightSetup) -> None:
     await preflight_setup.world.certificates.request(ALICE, certificate_params())
+    certificate = preflight_setup.world.state.certificates.get("alice/test/example.com")
+    binding = CertificateBinding(key=certificate.key, uid=certificate.uid)
     by_name = {"domains": ("example.com",), "limits_reading": True}
     for id, facts in {
         "named": by_name,
         "of all": {},
-        "made for it": {**by_name, "certificates": ("alice/test/example.com",)},
+        "made for it": {**by_name, "certificates": (binding.key,), "stored_bindings": (binding,)},
         "of bob": {"username": "bob"},
         "writes": {**by_name, "scope": (Scope.CREATE,)},
     }.items():
