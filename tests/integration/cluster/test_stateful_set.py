@@ -23,12 +23,28 @@ pytestmark = MOUNTS
 TRAFFIC_RATES = pytest.mark.parametrize("pause_seconds", [0.5, pytest.param(0.2, marks=pytest.mark.long)])
 
 
+def has_handed_over_storage(pods: Pods) -> bool:
+    return any("handed storage leadership" in node.program.log() for node in pods.storage.nodes)
+
+
+def iter_pods_to_restart(pods: Pods):
+    """Yield every ordinal, and start a second round if no pod has handed over storage.
+
+    A leader skips the handover while Autopilot rates another node as unhealthy, which a busy machine can cause.
+    """
+    yield from (2, 1, 0)
+    for ordinal in (2, 1, 0):
+        if has_handed_over_storage(pods):
+            return
+        yield ordinal
+
+
 @TRAFFIC_RATES
 async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path, pause_seconds: float) -> None:
     async with open_pods(tmp_path) as pods:
         await pods.scale(3)
         async with run_in_background(partial(pods.send_traffic, pause_seconds)):
-            for ordinal in (2, 1, 0):
+            for ordinal in iter_pods_to_restart(pods):
                 await pods.terminate(ordinal)
                 pods.start(ordinal, update_dns=False)
                 await pods.nodes[ordinal].answering(ready=False)
@@ -43,7 +59,7 @@ async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path, p
                 assert "will be restarted" not in pods.nodes[ordinal].program.log()
         assert pods.failed_requests == []
         assert len(pods.confirmed_writes) > 20
-        assert any("handed storage leadership" in node.program.log() for node in pods.storage.nodes)
+        assert has_handed_over_storage(pods)
 
         pods.api.is_down = True  # pods with data need no API server
         await pods.terminate(0, 1, 2)
