@@ -99,6 +99,19 @@ def get_runbook_entry(key: str) -> RunbookEntry:
     return entry
 
 
+def render_advice(key: str, *, is_admin: bool, specific_advice: str = "") -> str:
+    """Return what one reader should do about a problem with this runbook key, which may be empty or unknown.
+
+    `specific_advice` replaces the entry's general advice for readers who can fix the problem.
+    """
+    entry = find_runbook_entry(key)
+    if entry is None:
+        return specific_advice
+    if entry.user_advice and not is_admin:
+        return entry.user_advice
+    return specific_advice or entry.alert_advice
+
+
 def build_runbook_link(key: str) -> str:
     """Return the address of an entry in the manual, relative to `/ui/`; empty if there is no such entry."""
     entry = find_runbook_entry(key)

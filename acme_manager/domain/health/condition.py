@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from acme_manager.domain.alerts.runbook import build_runbook_link
+from acme_manager.domain.alerts.runbook import build_runbook_link, render_advice
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.domain.endpoints.state import EndpointEvidence
@@ -191,6 +191,10 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def runbook_link(self) -> str:
         """The URL of the condition's troubleshooting entry, relative to `/ui/`; empty if there is none."""
         return build_runbook_link(self.runbook_key)
+
+    def render_advice(self, *, is_admin: bool) -> str:
+        """Return the advice for one reader. `advice` assumes that the reader may fix the cause."""
+        return render_advice(self.runbook_key, is_admin=is_admin, specific_advice=self.advice)
 
 
 class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.alerts.runbook import build_runbook_link
+from acme_manager.domain.alerts.runbook import build_runbook_link, render_advice
 from acme_manager.domain.alerts.severity import Severity
 
 IMMINENT_OUTAGE_PERIOD = timedelta(days=1)
@@ -70,6 +70,10 @@ class HealthReason(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def runbook_link(self) -> str:
         """The URL of the troubleshooting entry, relative to `/ui/`; empty if there is none."""
         return build_runbook_link(self.runbook_key)
+
+    def render_advice(self, *, is_admin: bool) -> str:
+        """Return the advice for one reader. `advice` assumes that the reader may fix the cause."""
+        return render_advice(self.runbook_key, is_admin=is_admin, specific_advice=self.advice)
 
     def get_outage_start(self, unix_now: float) -> float:
         """Return the Unix time of the outage: the present if its start is unknown, and infinity without an outage."""

@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.runbook import (
     get_runbook_entry,
     load_runbook_entries,
     load_runbook_sections,
+    render_advice,
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.orders import causes
@@ -91,6 +92,15 @@ def test_entry_fills_in_names_and_says_when_the_alert_clears():
     assert entry.format_title("le", "zero") == "Issuer le and zero are down"
     assert entry.alert_advice == "Ask them. It clears in an hour."
     assert replace(entry, clears="").alert_advice == "Ask them."
+
+
+def test_each_reader_gets_only_their_own_advice():
+    entry = get_runbook_entry("private_ca")
+    assert render_advice("private_ca", is_admin=True) == f"{entry.advice} {entry.clears}"
+    assert render_advice("private_ca", is_admin=True, specific_advice="Add the role.") == "Add the role."
+    assert render_advice("private_ca", is_admin=False, specific_advice="Add the role.") == entry.user_advice
+    assert render_advice("caa", is_admin=False) == get_runbook_entry("caa").advice
+    assert render_advice("from a later release", is_admin=False, specific_advice="Try again.") == "Try again."
 
 
 def test_every_cause_and_every_fault_of_a_host_has_an_entry():
