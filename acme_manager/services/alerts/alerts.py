@@ -26,12 +26,10 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.health import rate_outage
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approval_alerts import build_approval_alerts
-from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.audience import AlertAudience, OwnerFilter
 from acme_manager.services.alerts.certificate_alerts import (
     NotifiedGroup,
@@ -39,33 +37,25 @@ from acme_manager.services.alerts.certificate_alerts import (
     group_notified_problems,
 )
 from acme_manager.services.alerts.discovery_alerts import build_discovery_alerts
-from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.grouping import (
     worst_severity,
 )
 from acme_manager.services.alerts.host_alerts import build_notified_host_alerts, summarize_host_alerts
 from acme_manager.services.alerts.loss_alerts import build_lost_credentials_alerts, build_lost_name_alerts
-from acme_manager.services.alerts.node_alerts import NodeAlertExchange
+from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.obstacles import describe_obstacle
+from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
+from acme_manager.services.alerts.rules import find_problems
 from acme_manager.services.alerts.system import (
     PLAIN_HTTP_ALERT_KEY,
-    SystemAlertContext,
     compute_system_alerts,
     node_local_alerts,
 )
 from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
-from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
-from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
-from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
-from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
-from acme_manager.services.discovery.inventory import DiscoveryInventory
-from acme_manager.services.endpoints.registry import EndpointRegistry
-from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, report_issuer_budgets
-from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.limits.ca_budgets import report_issuer_budgets
 from acme_manager.util.concurrency import CooperativeIterator
 
 T = TypeVar("T")
@@ -100,24 +90,8 @@ class AlertSnapshot(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class AlertCollector:
+class AlertCollector(ProblemSources):
     """Computes the active alerts from certificates, hosts, tokens, rate limits and cluster health."""
-
-    deps: NodeDeps
-    context: SystemAlertContext
-    acme_clients: AcmeClientQueries
-    budgets: CaRateLimitBudgets
-    catalogue: CertificateCatalogue
-    hosts: HostCatalogue
-    forecasts: OutageForecaster
-    shared_names: SharedNameMonitor
-    tlsa: TlsaMonitor
-    endpoints: EndpointRegistry
-    discovery: DiscoveryInventory
-    discovered_expiry: DiscoveredExpiryMonitor
-    node_alerts: NodeAlertExchange
-    approvals: Approvals
-    fetches: CertificateFetchLog
 
     async def take_snapshot(self) -> AlertSnapshot:
         """Collect the problems of all owners, and the forecast. Raises StorageUnavailable."""
@@ -135,6 +109,18 @@ class AlertCollector:
         for source in _SOURCES:
             found = await source(self, snapshot, audience)
             alerts += [_add_outage_time(alert, snapshot) async for alert in CooperativeIterator(list(found))]
+        state = NodeState(
+            sources=self,
+            scope=audience.access,
+            overview=snapshot.overview,
+            forecast=snapshot.forecast,
+            is_shared=audience.is_receiver,
+        )
+        problems = ProblemList(await find_problems(state), state.now)
+        reader = Reader(**attrs.asdict(audience, recurse=False), is_admin=audience.is_admin)
+        for alert in await problems.build_alerts(reader):
+            if not reader.is_receiver or any(problem.needs_person for problem in alert.problems):
+                alerts.append(alert.summary)
         return alerts
 
     async def group_notified_certificates(

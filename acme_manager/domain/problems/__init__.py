@@ -1,0 +1,1 @@
+"""Problems, who may see them, and the alerts that they form."""

@@ -1,0 +1,97 @@
+"""An alert as one reader gets it: problems with one fix, and the problems that follow from them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.runbook import find_runbook_entry
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.health import rate_outage
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class ActiveAlert:
+    """The `roots` of an alert, the most urgent first, with a nested alert for each group of `consequences`.
+
+    If the reader may not see the cause, `hidden_cause` is a digest that identifies the cause, and `roots` are its
+    worst visible consequences. The text is written on demand, because a page shows few of thousands of alerts.
+    """
+
+    roots: Sequence[Problem]
+    reader: Reader
+    at: datetime
+    consequences: Sequence[ActiveAlert] = ()
+    hidden_cause: str = ""
+
+    @cached_property
+    def problems(self) -> Sequence[Problem]:
+        """The roots and all consequences."""
+        return [*self.roots, *(problem for alert in self.consequences for problem in alert.roots)]
+
+    @cached_property
+    def outage_at(self) -> datetime | None:
+        """The earliest outage of all problems."""
+        return min([problem.outage_at for problem in self.problems if problem.outage_at], default=None)
+
+    @cached_property
+    def severity(self) -> Severity:
+        """The worst severity of all problems. An imminent outage is critical."""
+        severities = {problem.severity for problem in self.problems}
+        if self.outage_at is not None:
+            severities.add(rate_outage(self.outage_at, self.at))
+        return min(severities, key=lambda severity: severity.rank)
+
+    @property
+    def who_can_fix(self) -> str:
+        """A sentence for a reader who may not see the cause; empty for other readers."""
+        return HIDDEN_CAUSE_NOTE if self.hidden_cause else ""
+
+    @cached_property
+    def summary(self) -> Alert:
+        """The text of the roots, with the severity and the times of the whole alert."""
+        describe = self.roots[0].describe or describe_from_runbook
+        alert = describe(self.roots, self.reader)
+        escalations = [alert.worse, *(problem.escalated_at for problem in self.problems)]
+        owners = {problem.subject.owner for problem in self.roots}
+        return replace(
+            alert,
+            key=f"caused by {self.hidden_cause}" if self.hidden_cause else alert.key,
+            severity=self.severity,
+            by=self.outage_at,
+            worse=max(filter(None, escalations), default=None),
+            parts=tuple(part for problem in self.roots for part in problem.parts),
+            urgent=any(problem.is_urgent for problem in self.problems),
+            owner=owners.pop() if len(owners) == 1 else "",
+        )
+
+
+def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
+    """Return the text of problems with one code. Each placeholder in the title lists the names of all problems."""
+    first = problems[0]
+    alert = Alert(key=first.group_key, severity=first.severity, title=first.title, detail=first.reason)
+    if not first.title or find_runbook_entry(first.code):
+        columns = zip(*(problem.names for problem in problems), strict=False)
+        names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
+        alert = build_runbook_alert(alert.key, first.code, *names, reason=first.reason, for_owner=not reader.sees_all)
+    return replace(
+        alert,
+        severity=first.severity,
+        title=first.title or alert.title,
+        detail=first.detail or alert.detail,
+        since=min((problem.since for problem in problems if problem.since), default=None),
+        until=first.until,
+        page=first.fix.page,
+        action="" if first.fix.needs_admin and not reader.is_admin else first.fix.action,
+    )

@@ -1,0 +1,65 @@
+"""A problem: one thing that is wrong with one object. Alerts, notifications and silences are made of problems."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.problems.visibility import Reader, Subject
+
+
+class Fix(msgspec.Struct, frozen=True):
+    """The page on which a problem is fixed, relative to `/ui/`, and the label of the button that leads there.
+
+    With `needs_admin`, other viewers get a plain link instead of the button.
+    """
+
+    page: str = ""
+    action: str = ""
+    needs_admin: bool = False
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True):
+    """A problem, as a rule finds it. Most rules set only `key`, `code`, `subject`, `names`, `reason` and `fix`."""
+
+    key: str  # never change a key: silences and the notification history store it
+    code: str  # selects the runbook entry
+    subject: Subject = Subject()
+    severity: Severity = Severity.WARN
+    caused_by: str = ""  # the key of another problem
+    fix: Fix = Fix()
+
+    since: datetime | None = None
+    until: datetime | None = None  # when the problem ends automatically
+    outage_at: datetime | None = None  # by default, the first outage that the forecast attributes to `key`
+    escalated_at: datetime | None = None  # a later time causes another notification
+
+    names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
+    reason: str = ""  # precedes the runbook entry's advice
+    title: str = ""  # replaces the runbook entry's title
+    detail: str = ""  # replaces the reason and the advice
+
+    group: str = ""  # problems with the same group have the same fix, and share an alert
+    facts: object = None  # the rule's evidence, for `describe` and for linking causes
+    describe: Callable[[Sequence[Problem], Reader], Alert] | None = None  # writes a group's text, instead of `code`
+
+    needs_person: bool = True  # if not, receivers are not notified
+    awaits_retry: bool = False  # the cause is fixed: no new notification is sent, and no resolution either
+    is_urgent: bool = False  # notify without delay
+    parts: tuple[str, ...] = ()  # a new part causes another notification
+    notified_as: str = ""  # the key in the notification history, if that is not the group's key
+    supersedes: tuple[str, ...] = ()  # the keys of the subject's lesser problems, whose silences end
+
+    @property
+    def group_key(self) -> str:
+        """The key that the roots of one alert share."""
+        return self.group or self.key
+
+    @property
+    def notification_key(self) -> str:
+        """The key under which the notification history tracks the problem."""
+        return self.notified_as or self.group_key

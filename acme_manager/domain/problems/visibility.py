@@ -1,0 +1,95 @@
+"""Decides who may see the subject of a problem."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+
+import attrs
+import msgspec
+
+from acme_manager.domain.access.approval import ApprovalParticipant, ApprovalRequest
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.refs import ObjectKind, Ref
+
+OwnerFilter = Callable[[str], bool]
+"""Returns whether an owner's problems are included."""
+
+
+class Visibility(enum.Enum):
+    """Who sees a subject besides its owners."""
+
+    EVERYONE = enum.auto()  # all viewers, and the receivers of administrators
+    PUBLIC = enum.auto()  # administrators, auditors, and anonymous viewers under `ui.public_read`
+    ADMINISTRATORS = enum.auto()  # and auditors
+    OWNERS_ONLY = enum.auto()
+
+
+class Subject(msgspec.Struct, frozen=True, kw_only=True):
+    """The object that has a problem.
+
+    - `ref`: None for the installation as a whole. The owner in `ref` sees the problem, and may silence it.
+    - `shared_with`: further owners who see the problem.
+    - `resource`: what the restrictions of a viewer's token are compared with.
+    """
+
+    ref: Ref | None = None
+    visibility: Visibility = Visibility.ADMINISTRATORS
+    shared_with: tuple[str, ...] = ()
+    resource: Certificate | ApprovalRequest | None = None
+
+    @property
+    def owner(self) -> str:
+        """The owner of the object; empty for objects of the whole installation."""
+        return self.ref.owner if self.ref else ""
+
+    @property
+    def owners(self) -> tuple[str, ...]:
+        """All owners who see the problem."""
+        return (self.owner, *self.shared_with) if self.owner else self.shared_with
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Reader:
+    """A viewer, or a receiver of notifications. The default is an administrator who views everything.
+
+    - `owner_filter`: None selects all owners.
+    - `access`: the certificates that a viewer may see. A receiver sees all certificates of its owners.
+    - `is_admin`: the reader may change the installation, which an auditor may not.
+    - `is_public`: an anonymous viewer.
+    - `only_token_id`: the only token that the viewer may know of; None for all tokens of the owners.
+    - `participant`: the part in approvals of a viewer who is logged in.
+    """
+
+    owner_filter: OwnerFilter | None = None
+    access: CertificateAccessFilter = ALL_CERTIFICATES
+    is_receiver: bool = False
+    is_admin: bool = True
+    is_public: bool = False
+    only_token_id: str | None = None
+    participant: ApprovalParticipant | None = None
+
+    @property
+    def sees_all(self) -> bool:
+        """Whether the reader sees all owners."""
+        return self.owner_filter is None
+
+
+def can_see(reader: Reader, subject: Subject) -> bool:
+    """Return True if a reader may know of a subject's problems."""
+    if subject.visibility is Visibility.EVERYONE:
+        return reader.sees_all or not reader.is_receiver
+    if reader.is_public:
+        return subject.visibility is Visibility.PUBLIC
+    if reader.owner_filter is None:
+        return subject.visibility is not Visibility.OWNERS_ONLY
+    return any(map(reader.owner_filter, subject.owners)) and _passes_restrictions(reader, subject)
+
+
+def _passes_restrictions(reader: Reader, subject: Subject) -> bool:
+    if subject.ref is not None and subject.ref.kind is ObjectKind.TOKEN:
+        return reader.only_token_id in {None, subject.ref.name}
+    if isinstance(subject.resource, ApprovalRequest):
+        return reader.participant is None or reader.participant.may_view(subject.resource)
+    return subject.resource is None or not reader.access.is_restricted or reader.access.covers(subject.resource)

@@ -1,0 +1,76 @@
+"""The input of the rules that find problems."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime
+
+import attrs
+
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.alerts.forecasts import OutageForecaster
+from acme_manager.services.alerts.node_alerts import NodeAlertExchange
+from acme_manager.services.alerts.system import (
+    SystemAlertContext,
+)
+from acme_manager.services.catalogue.catalogue import CertificateCatalogue
+from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
+from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class ProblemSources:
+    """The services that rules read."""
+
+    deps: NodeDeps
+    context: SystemAlertContext
+    acme_clients: AcmeClientQueries
+    budgets: CaRateLimitBudgets
+    catalogue: CertificateCatalogue
+    hosts: HostCatalogue
+    forecasts: OutageForecaster
+    shared_names: SharedNameMonitor
+    tlsa: TlsaMonitor
+    endpoints: EndpointRegistry
+    discovery: DiscoveryInventory
+    discovered_expiry: DiscoveredExpiryMonitor
+    node_alerts: NodeAlertExchange
+    approvals: Approvals
+    fetches: CertificateFetchLog
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class NodeState:
+    """What this node knows at one time.
+
+    `scope` selects the indexes to read, so that a team's page does not pay for other teams' problems. `overview` and
+    `forecast` cover that scope. With `is_shared`, the list serves all receivers, so it also needs the problems that
+    only single owners see.
+    """
+
+    sources: ProblemSources
+    scope: CertificateAccessFilter
+    overview: DashboardOverview
+    forecast: OutageForecast
+    is_shared: bool = False
+
+    @property
+    def now(self) -> datetime:
+        """The time of the state."""
+        return self.overview.at
+
+
+Rule = Callable[[NodeState], Awaitable[Iterable[Problem]]]
+"""Finds one kind of problem, whoever will read about it."""
