@@ -167,8 +167,9 @@ def build_form_from_last_attempt(certificate_id: CertificateId) -> Form:
 
 
 def build_retry_request_url(certificate_id: CertificateId) -> str:
-    """Return the URL of the request form, filled in from the last attempt."""
-    return build_page_url("certificate-request", **build_form_from_last_attempt(certificate_id).fields)
+    """Return the URL of the request form, filled in from the last attempt, which the new request replaces."""
+    form = build_form_from_last_attempt(certificate_id).with_values(replaces=certificate_id.key)
+    return build_page_url("certificate-request", **form.fields)
 
 
 def parse_certificate_id(fields: Mapping[str, str]) -> CertificateId:

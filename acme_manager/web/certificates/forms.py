@@ -125,12 +125,29 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     try:
         certificate_id = await current_services().certificates.actions.begin_request(caller, params)
     except ApprovalPending as pending:
-        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
+        response = await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
+        await _dismiss_replaced_request(viewer, form, _build_requested_certificate_id(owner, form))
+        return response
     current_request().changes_only_memory = True
+    await _dismiss_replaced_request(viewer, form, certificate_id)
     # This request replaces an earlier one.
     await current_services().certificates.queued_requests.dismiss(certificate_id)
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
     return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
+
+
+async def _dismiss_replaced_request(viewer: Viewer, form: Form, new_id: CertificateId) -> None:
+    """Dismiss the failed request that the form has corrected, if the correction has another name, issuer or owner."""
+    if not form["replaces"]:
+        return
+    services = current_services()
+    replaced_id = CertificateId.from_key(form.sent["replaces"])
+    if replaced_id.key == new_id.key or not viewer.can_change_certificate(Scope.CREATE, replaced_id):
+        return
+    if find_visible_certificate(viewer, replaced_id) or not services.activity.attempts.has_failed_request(replaced_id):
+        return  # requested again since the form was opened
+    with suppress(AcmeManagerError):  # the new request is accepted, and the old alert keeps its Dismiss button
+        await services.certificates.deletion.dismiss_failed_request(replaced_id, viewer.write_access)
 
 
 @form_handler(routes, "certificate-cancel-order", "certificate.cancel_order")

@@ -8,6 +8,7 @@ from typing import Any
 
 import attrs
 import pytest
+import trio.testing
 from msgspec.structs import replace
 
 from acme_manager.config.model import UiConfig
@@ -161,7 +162,7 @@ async def test_pending_request_page_becomes_certificate_page() -> None:
         page = await alice.get(address)
         assert "no such zone" in page.said
         assert page.text.lower().count("no such zone") == 1
-        again = "certificate-request?owner=alice&domain=example.com&issuer=test"
+        again = "certificate-request?owner=alice&domain=example.com&issuer=test&replaces=alice%2Ftest%2Fexample.com"
         assert page.root.all("a", class_="button", href=again)
         assert (await alice.json(address)).json["attempts"][0]["error"] == "no such zone"
         await api.world.certificates.request(ALICE, certificate_params())
@@ -202,6 +203,26 @@ async def test_failed_request_is_retried_with_all_parameters() -> None:
             assert (form["issuer"], form["name"], form["key_type"]) == ("test", "shop", request_body["key_type"])
             assert str(form["domain"]).split() == ["example.com", *request_body["san"].split(",")]
             assert form["labels"] == request_body["labels"]
+
+
+@pytest.mark.parametrize(("domain", "is_accepted"), [("example.com", True), ("exmaple.com", True), ("a..b", False)])
+async def test_edited_request_ends_the_alert_of_the_failed_request(domain: str, is_accepted: bool) -> None:
+    async with open_api() as api:
+        alice = await owner(api)
+        record_attempts(api, "alice/test/exmaple.com", attempt("failed", "ordered", error="no such zone"))
+        edit_url = next(link["href"] for link in (await alice.get()).root.all("a") if link.text == "Edit the request")
+        await alice.submit((await alice.get(edit_url)).form("certificate-request"), domain=domain)
+        await trio.testing.wait_all_tasks_blocked()
+        assert ("no such zone" not in (await alice.get()).text) == is_accepted
+
+
+async def test_request_does_not_replace_the_failed_request_of_another_owner() -> None:
+    async with open_api() as api:
+        record_attempts(api, "bob/shop", attempt("failed", "ordered", error="no such zone"))
+        alice = await owner(api)
+        page = await alice.get("certificate-request?domain=example.com&issuer=test&replaces=bob/shop")
+        assert "requested" in (await alice.submit(page.form("certificate-request"))).goes_to
+        assert "no such zone" in (await (await owner(api, username="bob")).get()).text
 
 
 async def test_only_failed_requests_can_be_dismissed() -> None:

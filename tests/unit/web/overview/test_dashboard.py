@@ -189,7 +189,7 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
         assert "ns1.example (192.0.2.1): has no such record" in dns.text
         asked = next(one for title, one in alerts.items() if title == "Request failed: new.shop.example")
         again = "certificate-request?owner=team01&domain=new.shop.example&issuer=test"
-        assert asked.one(class_="alert-action").one("a")["href"] == again
+        assert asked.one(class_="alert-action").one("a")["href"].startswith(f"{again}&replaces=")
 
 
 async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> None:
