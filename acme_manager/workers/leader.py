@@ -18,9 +18,10 @@ from acme_manager.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.state.state import ClusterState
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.util.concurrency import WakeupEvent, run_in_background
 
 _log = structlog.get_logger(__name__)
+_WORKER_NAME = "storage comparison"
 _RETRY_DELAY_SECONDS = 10.0  # after a failed comparison with storage
 _MAX_LOGGED_KEYS = 20  # of certificates and tokens that differed from storage
 
@@ -41,6 +42,7 @@ class LeaderTermRunner:
     reconcile_interval: float  # seconds between two comparisons with storage
     # The loops start once the certificates are known, and never return.
     background_loops: Sequence[Callable[[], Awaitable[None]]] = ()
+    _reconcile_now: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
 
     async def __call__(self, term: int) -> None:
         """Lead for one term. Never returns."""
@@ -63,15 +65,19 @@ class LeaderTermRunner:
                     *self.background_loops, partial(self._reconcile_whenever_storage_is_behind, term)
                 ):
                     if is_reconciled:
-                        await trio.sleep(self.reconcile_interval)
+                        await self._wait_for_next_comparison()
                     while True:
                         await self._reconcile_with_storage(term, throttled=True)
-                        await trio.sleep(self.reconcile_interval)
+                        await self._wait_for_next_comparison()
+
+    async def _wait_for_next_comparison(self) -> None:
+        with trio.move_on_after(self.reconcile_interval):
+            await self._reconcile_now.wait()
 
     def _track_worker_run(self) -> AbstractContextManager[dict[str, int]]:
         progress = self.reconciler.get_resync_progress
         return self.worker_runs.record_run(
-            "storage comparison", self.reconcile_interval, leader_only=True, get_progress=progress
+            _WORKER_NAME, self.reconcile_interval, leader_only=True, get_progress=progress
         )
 
     async def _reconcile_whenever_storage_is_behind(self, term: int) -> None:
@@ -102,7 +108,9 @@ class LeaderTermRunner:
                 "comparison of the cluster state with storage failed, will retry",
                 error=error,
                 next_in=self.reconcile_interval,
+                alerted_as="worker",
             )
+            self.worker_runs.mark_as_interrupted(_WORKER_NAME, self._reconcile_now)
             await trio.sleep(_RETRY_DELAY_SECONDS)
 
 

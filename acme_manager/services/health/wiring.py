@@ -94,11 +94,17 @@ def make_health_services(
 
     backup = LastBackupMonitor(context.registry, deps.collections.open(LAST_BACKUP).stored)
 
+    def can_write() -> bool:
+        return not (health.latest.get("storage") or health.latest.get("ring"))
+
     async def refresh_health() -> None:
         issuer_exchange.publish_if_leader()
         previous_storage_error = health.latest.get("storage", "not known yet")
+        could_write = can_write()
         if await health.refresh():
             activity.signals.announce_change(CLUSTER)
+        if can_write() and not could_write:
+            tasks.runs.retry_interrupted_workers()
         await issuers.recount_affected_certificates()
         now = context.clock.now()
         due_for_recheck = [

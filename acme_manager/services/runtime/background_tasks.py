@@ -24,6 +24,7 @@ from acme_manager.errors import (
     NotLeader,
     OutcomeUnknown,
     StaleVersion,
+    StorageDenied,
     StorageUnavailable,
     Unavailable,
 )
@@ -44,6 +45,8 @@ _SHOW_IN_PROGRESS_AFTER = timedelta(seconds=5)  # most runs take less, and are s
 _FAILOVER_ERRORS = (NotLeader, NoQuorum, OutcomeUnknown, StaleVersion, StorageUnavailable)
 _FAILOVER_RETRY_DELAY_SECONDS = 10.0
 _MAX_ERROR_CHARS = 500
+# Other nodes get a run's cause as a prefix of its error, because earlier releases reject unknown fields.
+_ERROR_PREFIX_BY_CAUSE = {"storage": "Storage error: ", "cluster": "Cluster error: "}
 _MIN_OVERDUE_GRACE = timedelta(seconds=2 * _PUBLISH_INTERVAL_SECONDS)  # other nodes learn of runs with a delay
 _RUN_RETENTION = timedelta(days=7)  # after the next run was due: the worker may have been switched off
 
@@ -87,6 +90,7 @@ class WorkerRun:
     ended: datetime
     succeeded: datetime | None = None  # when a run on this node last succeeded
     error: str = ""  # why the run failed; empty if it succeeded
+    cause: str = ""  # of the error: "storage", "cluster" (no leader, or no response to a write), or empty
     failures: int = 0  # in a row, on this node
     figures: WorkerStats = attrs.field(factory=dict)  # statistics of the run, by display name
 
@@ -137,6 +141,16 @@ class WorkerRunTracker:
         self._local_runs: dict[str, WorkerRun] = {}
         self._active_runs: dict[str, tuple[WorkerRun, Callable[[], WorkerStats]]] = {}
         self._unpublished: set[str] = set()
+        self._interrupted: dict[str, WakeupEvent] = {}  # by the worker's name, until a run succeeds
+
+    def mark_as_interrupted(self, worker: str, wakeup: WakeupEvent) -> None:
+        """Note that a worker has lacked storage or a leader, and that `wakeup` starts its next run."""
+        self._interrupted[worker] = wakeup
+
+    def retry_interrupted_workers(self) -> None:
+        """Wake the interrupted workers after a recovery, because their next run may be hours away."""
+        for wakeup in self._interrupted.values():
+            wakeup.notify()
 
     def latest_runs(self) -> Sequence[WorkerRun]:
         """Return each worker's last run, sorted by name: this node's run, or the leader's for leader-only workers."""
@@ -192,10 +206,12 @@ class WorkerRunTracker:
             yield stats
         except Exception as failure:
             error = str(failure) if isinstance(failure, AcmeManagerError) else type(failure).__name__
-            self._record_finished_run(started_run, previous_run, stats, error or "failed")
+            failed_run = attrs.evolve(started_run, cause=_classify_failure(failure))
+            self._record_finished_run(failed_run, previous_run, stats, error or "failed")
             raise
         finally:
             self._active_runs.pop(worker, None)
+        self._interrupted.pop(worker, None)
         self._record_finished_run(started_run, previous_run, stats)
 
     async def publish_periodically(self) -> None:
@@ -245,14 +261,26 @@ class WorkerRunTracker:
             self._shared.put(run.worker, run)
 
 
+def _classify_failure(failure: Exception) -> str:
+    if isinstance(failure, StorageUnavailable | StorageDenied):
+        return "storage"
+    return "cluster" if isinstance(failure, NotLeader | NoQuorum | OutcomeUnknown) else ""
+
+
 def _encode_worker_run(run: WorkerRun) -> bytes:
     record = attrs.asdict(run, filter=lambda field, value: field.name not in {"worker", "leader_only"} and bool(value))
+    if run.cause:
+        record["error"] = _ERROR_PREFIX_BY_CAUSE[record.pop("cause")] + run.error
     times = {name: to_unix_milliseconds(value) for name, value in record.items() if isinstance(value, datetime)}
     return msgspec.json.encode(record | times)
 
 
 def _decode_worker_run(worker: str, value: bytes) -> WorkerRun:
-    record = json.loads(value)
+    record = dict(json.loads(value))
+    error = str(record.get("error", ""))
+    for cause, prefix in _ERROR_PREFIX_BY_CAUSE.items():
+        if error.startswith(prefix):
+            record |= {"cause": cause, "error": error.removeprefix(prefix)}
     times = {name: from_unix_milliseconds(record[name]) for name in ("began", "ended", "succeeded") if name in record}
     return WorkerRun(**{**record, **times, "worker": worker, "leader_only": True})
 
@@ -334,7 +362,11 @@ class WorkerGroup:
         async def work_through_failover() -> WorkerStats | None:
             try:
                 return await work()
+            except StorageDenied:
+                runs.mark_as_interrupted(name, trigger)
+                raise
             except _FAILOVER_ERRORS as error:
+                runs.mark_as_interrupted(name, trigger)
                 _log.info("background worker was interrupted, and will try again", worker=name, error=str(error))
             with trio.move_on_after(min(period, _FAILOVER_RETRY_DELAY_SECONDS)):
                 await trigger.wait()

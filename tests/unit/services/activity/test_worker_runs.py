@@ -88,7 +88,7 @@ async def test_unchanged_outcome_is_published_periodically_and_a_change_immediat
         assert 3 <= writes() <= 5
         before = writes()
         bad(leader, StorageUnavailable("sealed"))
-        assert other.latest_runs()[0].error == "sealed"
+        assert [(run.error, run.cause) for run in other.latest_runs()] == [("sealed", "storage")]
         good(leader)
         assert other.latest_runs()[0].error == ""
         assert writes() == before + 2

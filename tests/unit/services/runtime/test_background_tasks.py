@@ -11,7 +11,7 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.errors import StaleVersion
+from acme_manager.errors import NoQuorum, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerGroup, WorkerRunTracker
 from acme_manager.services.runtime.readiness import DependencyHealthTracker, HealthResults
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
@@ -170,6 +170,31 @@ async def test_failover_error_counts_only_if_it_recurs(conflicts: int, autojump_
     async with run_in_background(tasks.on_every_node.make_periodic_loop(3600, "hourly", work)):
         await trio.sleep(60)
     assert [run.failures for run in tasks.runs.latest_runs()] == [conflicts - 1]
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (StorageUnavailable("sealed"), "storage"),
+        (StorageDenied("no such capability"), "storage"),
+        (NoQuorum("1 of 3"), "cluster"),
+        (ValueError("a bug"), ""),
+    ],
+)
+async def test_only_interrupted_workers_run_again_after_a_recovery(
+    error: Exception, cause: str, autojump_clock: trio.testing.MockClock
+) -> None:
+    tasks = none()
+    work = AsyncMock(side_effect=error, return_value=None)
+    async with run_in_background(tasks.on_every_node.make_periodic_loop(3600, "hourly", work)):
+        await trio.sleep(60)
+        (run,) = tasks.runs.latest_runs()
+        assert run.cause == cause
+        work.reset_mock(side_effect=True)
+        for _ in range(2):
+            tasks.runs.retry_interrupted_workers()
+            await trio.sleep(1)
+    assert work.call_count == (1 if cause else 0)
 
 
 @pytest.mark.parametrize("worker", ["record storage", "limits", "sightings", "silences"])
