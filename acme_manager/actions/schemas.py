@@ -11,6 +11,7 @@ import msgspec
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.health.health import Health, HealthLevel
+from acme_manager.domain.health.status import Status
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.services.catalogue.host_status import HostDeployment
@@ -76,6 +77,19 @@ class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
     error: str
     deadline: str | None
     revoked: bool
+
+
+class DisplayStatusResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The status as the web UI and the CLI show it. `reason` may be empty. The wording can change in any release."""
+
+    label: str
+    reason: str
+    severity: SeverityLevel
+
+
+def build_display_status(status: Status) -> DisplayStatusResponse:
+    """Convert a status to its API response."""
+    return DisplayStatusResponse(label=status.label, reason=status.reason, severity=SEVERITY_LEVELS[status.severity])
 
 
 class HealthReasonResponse(msgspec.Struct, frozen=True, kw_only=True):

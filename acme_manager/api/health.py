@@ -10,8 +10,14 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.health import list_visible_problems
-from acme_manager.actions.schemas import HealthResponse, build_health_response
+from acme_manager.actions.schemas import (
+    DisplayStatusResponse,
+    HealthResponse,
+    build_display_status,
+    build_health_response,
+)
 from acme_manager.domain.health.health import PROBLEM_LEVELS, SubjectKind
+from acme_manager.domain.health.status import describe_health
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import describe_choices, parse_query
 from acme_manager.http_server.responses.paging import PageQuery, Pager
@@ -39,6 +45,7 @@ class HealthProblemResponse(msgspec.Struct, frozen=True, kw_only=True):
     owner: str
     page: str
     health: HealthResponse
+    display_status: DisplayStatusResponse
 
 
 @routes.get("")
@@ -66,4 +73,5 @@ def _build_response(row: ProblemRow) -> HealthProblemResponse:
         owner=problem.owner,
         page=f"/ui/{problem.page}",
         health=build_health_response(problem.health),
+        display_status=build_display_status(describe_health(problem.health)),
     )

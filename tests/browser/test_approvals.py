@@ -5,6 +5,7 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 from tests.browser.axe import violations
+from tests.browser.pages import ISSUED_HEADING
 
 NAME = "checkout.example.test"
 
@@ -32,4 +33,4 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
     expect(alice.page.get_by_text("Reason: Not before the security review")).to_be_visible()
 
     admin.page.get_by_role("row", name="New checkout service").get_by_role("button", name="Approve").click()
-    expect(alice.page.locator("h1 .status").last).to_have_text("Valid")
+    expect(alice.page.locator("h1")).to_have_text(ISSUED_HEADING)

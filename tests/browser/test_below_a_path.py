@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from scripts import manual_site
 from tests.browser.conftest import NewPerson
-from tests.browser.pages import at_provider
+from tests.browser.pages import ISSUED_HEADING, at_provider
 from tests.browser.stage import PASSWORD, PREFIX, Stage
 
 
@@ -27,7 +27,7 @@ def test_ui_works_below_a_path_prefix_on_any_node(new_person: NewPerson, stage: 
     page.get_by_role("button", name="Request certificate").click()
     expect(page).to_have_url(re.compile(re.escape(f"{stage.below}/ui/certificate?")))
     person.stay()
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     assert person.stayed()
     page.get_by_role("link", name="ACME Manager").click()
     expect(page).to_have_url(f"{stage.below}/ui/")

@@ -13,7 +13,7 @@ from playwright.sync_api import FilePayload, Page, Route, expect
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import Backstage
-from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, SampleData
+from tests.browser.pages import CERTIFICATES, ISSUED_HEADING, NOWHERE, SHOP, SampleData
 from tests.browser.person import Person
 from tests.browser.slow_ca import hold_next_finalization
 from tests.browser.stage import Stage
@@ -36,7 +36,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
         expect(page.locator("#attempts .steps li.done")).to_have_text(
             [re.compile("ordered"), re.compile("challenge"), re.compile("validated")]
         )
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     expect(page.locator("#flash")).to_contain_text("has been issued")
     assert alice.stayed()
 
@@ -44,10 +44,10 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
     first_serial = read_serial(page)
     with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()
-        expect(page.locator("h1 .status").last).to_have_text("In progress")
+        expect(page.locator("h1 .status-reason")).to_have_text("In progress")
         alice.stay()
         assert read_serial(page) == first_serial
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     expect(page.locator("#details [data-copy]").first).not_to_have_attribute("data-copy", first_serial)
     assert alice.stayed()
 

@@ -17,6 +17,7 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage, backstage
 from tests.browser.conftest import NewPerson
+from tests.browser.pages import ISSUED_HEADING
 from tests.browser.person import PHONE, Person
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.served import Server, open_server
@@ -99,7 +100,7 @@ def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerso
     expect(first).to_contain_text("late.example.com")
     assert person.clicks() == 0
     first.get_by_role("button", name="Retry now").click()
-    expect(person.page.locator("h1 .status").last).to_have_text("Valid")
+    expect(person.page.locator("h1")).to_have_text(ISSUED_HEADING)
     person.go()
     expect(person.page.locator("#status-title")).to_contain_text("Outage expected in")
     expect(person.page.locator("#status")).to_contain_text("soon.example.com")
@@ -255,7 +256,7 @@ def test_failed_request_is_corrected_in_its_form(anna: Person) -> None:
     expect(page.get_by_label("Issuer")).to_have_value("test")
     page.get_by_role("textbox", name="Domains").fill("accepted.example.com")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     assert anna.clicks() == 1
 
 
@@ -270,7 +271,7 @@ def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     expect(page.get_by_label("Issuer")).to_have_value("test")  # the issuer that she used last
     page.get_by_role("textbox", name="Domains").fill("https://www.bücher.example.com/path")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     page.locator("#download-menu summary").click()
     entries = page.locator("#download-menu .menu-body").locator("a, button")
     assert len({round(box["x"]) for element in entries.all() if (box := element.bounding_box())}) == 1

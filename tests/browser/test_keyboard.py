@@ -7,7 +7,7 @@ import re
 from playwright.sync_api import Locator, Page, expect
 
 from tests.browser.axe import violations
-from tests.browser.pages import SHOP, SampleData
+from tests.browser.pages import ISSUED_HEADING, SHOP, SampleData
 from tests.browser.person import Person
 
 
@@ -88,7 +88,7 @@ def test_certificate_is_requested_without_a_mouse(alice: Person) -> None:
     tab_to(page, page.get_by_role("button", name="Request certificate"))
     page.keyboard.press("Enter")
     expect(page.locator("#flash .note")).to_be_visible()
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
 
 
 def tab_to(page: Page, wanted: Locator, most: int = 25) -> None:

@@ -9,6 +9,7 @@ from playwright.sync_api import expect
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
+from tests.browser.pages import ISSUED_HEADING
 from tests.browser.slow_ca import hold_next_finalization
 from tests.browser.stage import Stage
 
@@ -29,7 +30,7 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["requested"])).to_be_visible()
         expect(page.locator("#attempts [aria-current=step]")).to_contain_text("finalized")
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
 
     person.navigate("Certificates")
     page.get_by_role("searchbox").fill("plain")
@@ -39,12 +40,12 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
     page.get_by_role("link", name="Search").click()
     page.get_by_role("searchbox").fill("plian")
     page.get_by_role("button", name="Search").click()
-    page.get_by_role("link", name="plain.example.test Valid").click()
+    page.get_by_role("link", name="plain.example.test Not verified").click()
 
     with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()
-        expect(page.locator("h1 .status").last).to_have_text("In progress")
-    expect(page.locator("h1 .status").last).to_have_text("Valid")
+        expect(page.locator("h1 .status-reason")).to_have_text("In progress")
+    expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     page.get_by_role("link", name="History").click()
     expect(page.locator("#versions tbody tr")).to_have_count(2)
 

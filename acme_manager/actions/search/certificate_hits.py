@@ -35,20 +35,12 @@ _MAX_LISTED_HOSTS = 20
 
 
 async def build_current_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
-    """Return a current certificate's result, with the same badges as in the certificate list."""
+    """Return a current certificate's result, with the same status as in the certificate list."""
     record = entry.certificate
-    deployment = entry.deployment
-    status = (entry.status.severity, entry.status.label)
-    if entry.health.reasons:
-        label = entry.health.level.label
-        if entry.status.severity is Severity.BAD:  # such as Revoked or Expired
-            label = f"{label}: {entry.status.label}"
-        status = (entry.health.severity, label)
     return replace(
         await _build_record_hit(viewer, record, record.serial, record.fingerprint),
         expires_at=format_optional_time(record.expires),
-        status=status,
-        deployment_problem=(deployment.severity, deployment.label) if deployment.severity.needs_attention else None,
+        status=(entry.status.severity, entry.status.text),
     )
 
 

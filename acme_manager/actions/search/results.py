@@ -35,7 +35,6 @@ class SearchHit(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""
     detail: str = ""
     status: tuple[Severity, str] | None = None
-    deployment_problem: tuple[Severity, str] | None = None
     serial: str = ""
     expires_at: str | None = None
     hosts: Sequence[str] = ()

@@ -18,7 +18,6 @@ from acme_manager.admin_cli.commands import (
     certificate_revocation,
 )
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
-from acme_manager.admin_cli.commands.health import describe_health
 from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import (
@@ -42,6 +41,7 @@ from acme_manager.admin_cli.output import (
     print_section,
 )
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.status import format_status
 from acme_manager.admin_cli.text import (
     format_command,
     format_count,
@@ -64,8 +64,7 @@ _COLUMNS: Columns = {
     "Issuer": _describe_issuer,
     "Key": "key_type",
     "Expires": lambda certificate: format_relative_time(certificate["expires_at"]),
-    "Status": lambda certificate: color_by_severity(certificate["status_label"], certificate["severity"]),
-    "Health": describe_health,
+    "Status": format_status,
 }
 
 
@@ -219,9 +218,8 @@ def _print_summary(details: JsonObject) -> None:
         [
             ("ID", details["id"]),
             ("Names", details["names"]),
-            ("Health", describe_health(details)),
+            ("Status", format_status(details)),
             ("Outage", format_time_with_distance(health.get("outage_at"))),
-            ("Status", color_by_severity(details["status_label"], details["severity"])),
             ("Message", details["message"]),
             ("Fix", details["remedy"]),
             *(

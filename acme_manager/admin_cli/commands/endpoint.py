@@ -15,13 +15,13 @@ from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, no_wait_option, omit_unset, search_argument
 from acme_manager.admin_cli.output import (
     Columns,
-    color_by_severity,
     print_fields,
     print_note,
     print_section,
     show_progress,
 )
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.status import format_status
 from acme_manager.admin_cli.text import format_count, format_relative_time, format_time_with_distance
 from acme_manager.admin_cli.waiting import poll
 
@@ -33,7 +33,7 @@ _COLUMNS: Columns = {
     "Endpoint": "title",
     "Owner": "owner",
     "Expires": lambda endpoint: format_relative_time(endpoint["expires_at"]),
-    "Health": lambda endpoint: color_by_severity(endpoint["health"]["label"], endpoint["health"]["severity"]),
+    "Status": format_status,
 }
 _ADDRESS_COLUMNS: Columns = {
     "Address": "address",
@@ -229,7 +229,7 @@ def _summarize_endpoint(endpoint: JsonObject) -> str:
     health = endpoint["health"]
     explanations = [*(reason["message"] for reason in health["reasons"]), endpoint["error"], *endpoint["skipped_parts"]]
     explanation = next(filter(None, explanations), "")
-    return f"{endpoint['title']}  {health['label']}  {explanation}".rstrip()
+    return f"{endpoint['title']}  {format_status(endpoint).value}  {explanation}".rstrip()
 
 
 def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObject:
@@ -256,7 +256,7 @@ def _print_endpoint(endpoint: JsonObject) -> None:
         [
             ("Endpoint", endpoint["title"]),
             ("Owner", endpoint["owner"]),
-            ("Health", color_by_severity(health["label"], health["severity"])),
+            ("Status", format_status(endpoint)),
             *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
             ("Error", endpoint["error"]),
             *(("Incomplete", part) for part in endpoint.get("skipped_parts", ())),

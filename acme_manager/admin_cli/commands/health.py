@@ -4,27 +4,20 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.options import limit_option
-from acme_manager.admin_cli.output import Colored, Columns, color_by_severity
+from acme_manager.admin_cli.output import Columns
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.status import format_status
 from acme_manager.admin_cli.text import format_relative_time
-
-
-def describe_health(subject: JsonObject) -> Colored | None:
-    """Return the health level of a certificate or host; None if the server is too old to report it."""
-    result = subject.get("health")
-    return color_by_severity(result["label"], result["severity"]) if result else None
-
 
 _COLUMNS: Columns = {
     "Name": "title",
     "Kind": "kind",
     "Owner": "owner",
-    "Health": describe_health,
+    "Status": format_status,
     "Outage": lambda problem: format_relative_time(problem["health"]["outage_at"]),
-    "Reasons": lambda problem: " ".join(reason["message"] for reason in problem["health"]["reasons"]),
+    "Details": lambda problem: " ".join(reason["message"] for reason in problem["health"]["reasons"]),
 }
 
 

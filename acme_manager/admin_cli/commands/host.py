@@ -24,9 +24,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
-    Colored,
     Columns,
-    color_by_severity,
     confirm,
     print_fields,
     print_json,
@@ -34,6 +32,7 @@ from acme_manager.admin_cli.output import (
     print_section,
 )
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.status import format_status
 from acme_manager.admin_cli.text import (
     format_command,
     format_count,
@@ -42,16 +41,10 @@ from acme_manager.admin_cli.text import (
     format_time_with_distance,
 )
 
-
-def _format_status(host: JsonObject) -> Colored:
-    is_disconnected = host.get("disconnected_at") and host["status"] != "offline"  # older servers lack the field
-    return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
-
-
 _COLUMNS: Columns = {
     "Host": "name",
     "Owner": "owner",
-    "Status": _format_status,
+    "Status": format_status,
     "Certificates": lambda host: host.get("deployment_count", len(host["deployments"])),  # older servers: no count
     "Agent": lambda host: f"{host['agent_version']} (outdated)" if host["agent_outdated"] else host["agent_version"],
     "Reported": lambda host: format_relative_time(host["reported_at"]),
@@ -130,7 +123,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
         [
             ("Host", host["name"]),
             ("Owner", host["owner"]),
-            ("Status", _format_status(host)),
+            ("Status", format_status(host)),
             ("Fix", host["remedy"]),
             ("Agent", host["agent_version"]),
             ("Reported", format_time_with_distance(host["reported_at"])),

@@ -21,10 +21,12 @@ from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
     DeploymentResponse,
+    DisplayStatusResponse,
     HealthResponse,
     SeverityLevel,
     build_certificate_reference,
     build_deployment_response,
+    build_display_status,
     build_health_response,
     format_optional_time,
 )
@@ -153,6 +155,7 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
 
     names: list[str]
     health: HealthResponse
+    display_status: DisplayStatusResponse
     status: ConditionCode
     status_label: str
     severity: SeverityLevel
@@ -461,6 +464,7 @@ def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
         **msgspec.structs.asdict(build_certificate_reference(certificate)),
         names=list(dict.fromkeys(names)),
         health=build_health_response(entry.health),
+        display_status=build_display_status(entry.status),
         status=condition.code,
         status_label=get_condition_label(condition.code),
         severity=SEVERITY_LEVELS[condition.severity],

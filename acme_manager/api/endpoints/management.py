@@ -23,14 +23,17 @@ from acme_manager.actions.endpoints import (
 )
 from acme_manager.actions.schemas import (
     CertificateReference,
+    DisplayStatusResponse,
     HealthResponse,
     build_certificate_reference,
+    build_display_status,
     build_health_response,
 )
 from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.domain.endpoints.state import ServedCertificate
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.health.status import describe_health
 from acme_manager.domain.times import format_unix_seconds
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
@@ -83,6 +86,7 @@ class EndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str
     allow_untrusted: bool
     health: HealthResponse
+    display_status: DisplayStatusResponse
     expires_at: str | None
     checked_at: str | None
     next_check_at: str | None
@@ -208,6 +212,7 @@ def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> Endpoint
         certificate=endpoint.certificate,
         allow_untrusted=endpoint.allow_untrusted,
         health=build_health_response(status.health),
+        display_status=build_display_status(describe_health(status.health)),
         expires_at=_format_time(state.expires_at),
         checked_at=_format_time(state.checked_at),
         next_check_at=_format_time(state.due_at),

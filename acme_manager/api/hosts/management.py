@@ -28,9 +28,11 @@ from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
     DeploymentResponse,
+    DisplayStatusResponse,
     SeverityLevel,
     build_certificate_reference,
     build_deployment_response,
+    build_display_status,
 )
 from acme_manager.api.certificates.ownership import OwnerQuery, parse_certificate_lookup, parse_owner
 from acme_manager.build import is_older_version
@@ -52,6 +54,7 @@ from acme_manager.http_server.responses.paging import NestedPageQuery, PageQuery
 from acme_manager.services.access.install_commands import OpenInstallCommand
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState, HostStatus
+from acme_manager.services.catalogue.host_summary import describe_host
 
 routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
 enrollment_routes = Blueprint("enrollments", __name__, url_prefix="/api/v1/enrollments")
@@ -84,6 +87,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     owner: str
     name: str
     status: HostState
+    display_status: DisplayStatusResponse
     severity: SeverityLevel
     remedy: str
     agent_version: str
@@ -391,6 +395,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         owner=host.owner,
         name=host.name,
         status=host.state,
+        display_status=build_display_status(describe_host(host)),
         severity=SEVERITY_LEVELS[host.severity],
         remedy=host.next_step,
         agent_version=host.version,

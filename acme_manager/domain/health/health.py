@@ -55,6 +55,8 @@ class HealthReason(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     - `is_outage`: clients get errors now, although the start is unknown.
     - `host`: the host or endpoint whose clients are affected first; empty if all clients are affected.
     - `alert_key`: the alert that reports the cause; empty for a certificate's own condition.
+    - `label`: a more exact label than that of the code, if there is one.
+    - `is_critical`: the problem is critical, however distant the outage is.
     """
 
     code: str
@@ -65,6 +67,8 @@ class HealthReason(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_outage: bool = False
     host: str = ""
     alert_key: str = ""
+    label: str = ""
+    is_critical: bool = False
 
     @property
     def runbook_link(self) -> str:

@@ -10,11 +10,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
+from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointProblemCode
+from acme_manager.domain.health.certificate_status import summarize_deployment
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
 from acme_manager.domain.health.condition_rules import describe_expiry
 from acme_manager.domain.health.health import HealthReason
-from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.health.status_labels import (
+    KEY_EXPOSED_ON_HOST_LABEL,
+    UNTRUSTED_ON_HOST_LABEL,
+    get_condition_label,
+)
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
@@ -97,6 +103,8 @@ def list_certificate_reasons(
             runbook_key=condition.runbook_key,
             outage_at=expires_at if lasts_until_expiry else condition.outage_at,
             is_outage=condition.is_outage,
+            label=_get_deployment_label(inputs, now) if condition.code in _DEPLOYMENT_CODES else "",
+            is_critical=condition.severity is Severity.BAD,
         )
         if host_outage is not None and _describes_host(condition, inputs, host_outage.host):
             reason = replace(
@@ -111,6 +119,15 @@ def list_certificate_reasons(
     if inputs.hosts_without_chain:
         reasons.append(_build_missing_chain_reason(inputs.hosts_without_chain))
     return reasons if host_outage is None else [*reasons, host_outage]
+
+
+def _get_deployment_label(inputs: ConditionInputs, now: datetime) -> str:
+    """Return the label that the worst host of a certificate has."""
+    if inputs.hosts_with_untrusted and not inputs.hosts_with_revoked:
+        return UNTRUSTED_ON_HOST_LABEL
+    if inputs.hosts_with_leaked_key and not inputs.hosts_with_revoked:
+        return KEY_EXPOSED_ON_HOST_LABEL
+    return summarize_deployment(inputs, now).label
 
 
 def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:

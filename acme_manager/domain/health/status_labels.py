@@ -47,6 +47,8 @@ HOST_USE_LABELS: Mapping[HostDeploymentStatus, str] = {
     HostDeploymentStatus.CURRENT: "Deployed",
 }
 """The label of a certificate's state on one host. It matches the certificate's label if all hosts agree."""
+UNTRUSTED_ON_HOST_LABEL = "Untrusted on host"
+KEY_EXPOSED_ON_HOST_LABEL = "Key exposed on host"
 
 
 def get_condition_label(code: ConditionCode) -> str:

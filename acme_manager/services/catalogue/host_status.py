@@ -20,7 +20,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import ConditionInputs
-from acme_manager.domain.health.status_labels import HOST_USE_LABELS
+from acme_manager.domain.health.status_labels import HOST_USE_LABELS, KEY_EXPOSED_ON_HOST_LABEL, UNTRUSTED_ON_HOST_LABEL
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
@@ -70,9 +70,9 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         if self.is_expired:
             return "Expired on host"
         if self.has_leaked_key and not self.is_rejected:
-            return "Key exposed on host"
+            return KEY_EXPOSED_ON_HOST_LABEL
         if self.untrusted and not self.revoked:
-            return "Untrusted on host"
+            return UNTRUSTED_ON_HOST_LABEL
         if self.use is HostDeploymentStatus.CURRENT and self.installed.lacks_chain and not self.revoked:
             return "Chain not served"
         return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]

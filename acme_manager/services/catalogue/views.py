@@ -14,10 +14,10 @@ from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.field_filter import CertificateFieldFilter
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.health.certificate_status import CertificateStatus, DeploymentSummary
+from acme_manager.domain.health.certificate_status import DeploymentSummary
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, IssuanceAttempt
 from acme_manager.domain.health.health import Health
-from acme_manager.domain.health.reasons import REASON_LABELS
+from acme_manager.domain.health.status import Status, describe_certificate
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.times import SECONDS_PER_DAY
@@ -121,7 +121,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     certificate: Certificate
     condition: CertificateCondition
     health: Health
-    status: CertificateStatus
+    export_status: str
     deployment: DeploymentSummary
     plan: RenewalPlan | None
     timeline: CertificateTimeline | None
@@ -135,13 +135,9 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.certificate.id
 
     @property
-    def status_detail(self) -> str:
-        """The label beside the health level: the problem of the certificate, of its deployment, or any other."""
-        if self.status.severity.needs_attention or not self.health.reasons:
-            return self.status.label
-        if self.deployment.severity.needs_attention:
-            return self.deployment.label
-        return REASON_LABELS[self.health.reasons[0].code]
+    def status(self) -> Status:
+        """The status that people see."""
+        return describe_certificate(self.health, self.condition)
 
 
 class FilterFacets(msgspec.Struct, frozen=True, kw_only=True):

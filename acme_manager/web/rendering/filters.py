@@ -28,6 +28,7 @@ from acme_manager.domain.certificates.titles import (
 )
 from acme_manager.domain.discovery.discovered import format_source
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.status import describe_health
 from acme_manager.domain.health.status_labels import CONDITION_BADGES, get_condition_label
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.domain.request_bodies import RevocationReason
@@ -205,6 +206,7 @@ def explain_unmatchable_pattern(pattern: str, field: str) -> str:
 FILTERS: Mapping[str, Callable[..., Any]] = {
     "instant": format_absolute_time,
     "condition": get_condition_label,
+    "status": describe_health,
     "span": format_approximate_duration,
     "size": format_byte_size,
     "capital": capitalize_sentence,

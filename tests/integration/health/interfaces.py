@@ -17,7 +17,13 @@ from tests.parts.mailbox import Mailbox
 from tests.parts.node import API_KEY
 
 PROBLEM_LEVELS = {"outage", "at_risk"}
-_LEVELS_BY_LABEL = {"Outage": "outage", "At risk": "at_risk", "Not verified": "not_verified", "Healthy": "healthy"}
+_LEVELS_BY_LABEL = {
+    "Outage": "outage",
+    "Critical risk": "at_risk",
+    "At risk": "at_risk",
+    "Not verified": "not_verified",
+    "Healthy": "healthy",
+}
 _INCIDENT_TITLE = re.compile(r"\b(shop|blog|serves?|disconnected|revoked|Renewal)\b")
 _LEVEL_BADGE = re.compile(rf">\s*({'|'.join(_LEVELS_BY_LABEL)})\s*<")
 

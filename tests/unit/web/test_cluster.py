@@ -126,8 +126,8 @@ async def test_without_quorum_every_page_warns_that_changes_are_impossible() -> 
         admin = Browser(api)
         for name in ("certificates", "certificate-request", "tokens"):
             page = await admin.get(name, **{"X-API-Key": "admin"})
-            assert "read-only at the moment 1 of 3 voters in reach." in page.id("read-only").text
-            assert "data-live" in page.id("read-only").attributes
+            assert "read-only at the moment 1 of 3 voters in reach." in page.id("banner").text
+            assert "data-live" in page.id("banner").attributes
 
 
 async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:

@@ -37,6 +37,7 @@ from tests.unit.web.overview.public_read import enable_public_read
 
 DAY = timedelta(days=1)
 LABELS = {"outage": "Outage", "at_risk": "At risk", "not_verified": "Not verified", "healthy": "Healthy"}
+LEVELS = {label: level for level, label in LABELS.items()} | {"Critical risk": "at_risk"}
 PARTNER = "portal.partner.test"  # in a domain without managed certificates
 SERIALS = count(0x100)
 
@@ -242,9 +243,16 @@ async def check_pages(fleet: Fleet, site: Site) -> None:
         assert tile.text.startswith(f"{label} {len(names)} ")
         rows = [row for body in (await browser.get(tile["href"])).root.all("tbody") for row in body.all("tr")]
         shown = {row.one("th").one("a").text: row.all("span", class_="status")[0].text for row in rows}
-        assert shown == {name: LABELS[levels[name]] for name in names}
+        assert {name: LEVELS[text] for name, text in shown.items()} == {name: levels[name] for name in names}
     page = await browser.get(f"certificate?owner={site.owner}&issuer=test&domain={site.domain}")
-    assert page.id("certificate-page").all("span", class_="status")[0].text == LABELS[levels[site.domain]]
+    (certificate,) = await fleet.read(f"/api/v1/certificates?domain={site.domain}")
+    status = certificate["display_status"]
+    assert LEVELS[status["label"]] == levels[site.domain]
+    assert page.root.one("h1").text == f"{site.domain} {status['label']} {status['reason']}".strip()
+    if site.domain in select_problems(levels):
+        color = "warn" if status["label"] == "At risk" else "bad"
+        assert page.root.one("h1").one(class_="status")["class"] == f"status {color}"
+        assert page.id("certificate-page").one(class_="note")["class"] == f"note {color}"
     assert ("Issuer test is unavailable" in page.text) == (fleet.is_ca_down and fleet.clock.at < site.expires)
 
 
@@ -276,7 +284,8 @@ async def check_cli(fleet: Fleet) -> None:
     assert status.exit_code == (4 if problems else 0)
     for result, expected in ((health, problems), (certificates, select_managed(levels))):
         for name, level in expected.items():
-            assert re.search(rf"^{name} .*  {LABELS[level]}", result.stdout, re.MULTILINE), result
+            labels = "|".join(label for label in LEVELS if LEVELS[label] == level)
+            assert re.search(rf"^{name} .*  ({labels})", result.stdout, re.MULTILINE), result
 
 
 async def check_server_interfaces(fleet: Fleet, rng: Random) -> None:

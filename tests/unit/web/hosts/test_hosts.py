@@ -56,14 +56,14 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
         table_rows = rows(await admin.get("hosts"))
         assert list(table_rows) == ["lb-1", "calm", "mail"]
         assert table_rows["lb-1"].startswith("lb-1 Outdated on host b.example, a.example alice 1.2.3")
-        assert table_rows["calm"].startswith("calm Healthy a.example, b.example")
+        assert table_rows["calm"].startswith("calm Not verified a.example, b.example")
         host_page = await open_host_page(admin, "lb-1")
         assert "Reload the service that uses the certificate" in host_page.text
         deployments = [row.text for row in host_page.id("deployments").one("tbody").all("tr")]
         assert deployments == ["b.example Outdated on host shows 01", "a.example Not verified"]
         tabs = {tab.text: tab["href"] for tab in (await admin.get("hosts")).id("host-list").one("nav").all("a")}
         assert list(rows(await admin.get(tabs["Needs attention 1"]))) == ["lb-1"]
-        assert list(rows(await admin.submit((await admin.get(tabs["Healthy 2"])).form("hosts"), owner="bob"))) == [
+        assert list(rows(await admin.submit((await admin.get(tabs["No problems 2"])).form("hosts"), owner="bob"))) == [
             "mail"
         ]
         for q, names in (
@@ -186,6 +186,6 @@ async def test_host_with_a_missing_chain_or_an_incomplete_check_is_not_healthy()
         report(api, "alice", "mail", installed_certificate("a.example", check="mail:993", unseen="no answer"))
         table_rows = rows(await (await administrator(api)).get("hosts"))
         assert table_rows["web"].startswith("web Chain not served")
-        assert table_rows["mail"].startswith("mail Not verified")
+        assert table_rows["mail"].startswith("mail Not verifiable")
         certificates = await (await administrator(api)).get("certificates")
         assert "Not deployed 0/2" in certificates.root.text
