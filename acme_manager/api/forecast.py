@@ -8,14 +8,19 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.problems.active_alert import ActiveAlert
+from acme_manager.domain.problems.visibility import Reader, can_see
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, describe_route
 from acme_manager.http_server.requests.auth import require_token_or_api_key
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.alerts.system import compute_system_alerts
-from acme_manager.services.limits.ca_budgets import report_issuer_budgets
+from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.alerts.rules import find_problems
 
 routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 
@@ -54,19 +59,13 @@ async def read_forecast() -> Response:
     """
     node_services = current_services()
     caller = require_token_or_api_key()
-    is_admin = caller is None
     forecast = await node_services.alerts.forecasts.forecast_visible_certificates(
         caller.read_access if caller else ALL_CERTIFICATES
     )
     body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:
-        alerts = compute_system_alerts(
-            node_services.alerts.context,
-            report_issuer_budgets(node_services.limits.budgets),
-            sees_all=is_admin,
-            is_admin=is_admin,
-        )
+        alerts = await _describe_installation_problems(caller, forecast)
         explanation = await node_services.alerts.forecasts.explain_outage(outage, alerts)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
@@ -80,3 +79,20 @@ async def read_forecast() -> Response:
             advice=explanation.detail,
         )
     return json_response(body)
+
+
+async def _describe_installation_problems(caller: Token | None, forecast: OutageForecast) -> list[Alert]:
+    """Return the texts of the visible problems that belong to no owner, and may explain an outage."""
+    sources = current_services().alerts.collector
+    reader = Reader()
+    if caller is not None:
+        reader = Reader(owner_filter=caller.username.__eq__, access=caller.read_access, is_admin=False)
+    overview = await sources.catalogue.build_overview(reader.access)
+    problems = await find_problems(
+        NodeState(sources=sources, scope=reader.access, overview=overview, forecast=forecast)
+    )
+    return [
+        ActiveAlert(roots=[problem], reader=reader, at=overview.at).summary
+        for problem in problems
+        if not problem.subject.owners and can_see(reader, problem.subject)
+    ]

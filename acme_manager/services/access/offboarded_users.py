@@ -11,10 +11,9 @@ import msgspec
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import has_token_expired
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AccessDenied, Conflict, NotFound
@@ -107,8 +106,8 @@ class OffboardedUsers:
         records = [record for record in self._records.table.records() if record.is_offboarded]
         return sorted(records, key=attrgetter("sort_key"))
 
-    def build_alerts(self) -> Iterator[Alert]:
-        """Yield an alert if offboarded users have valid tokens, as after a crash during an offboarding or a restore."""
+    def find_problems(self) -> Iterator[Problem]:
+        """Yield a problem if offboarded users have valid tokens, as after an interrupted offboarding or a restore."""
         names_by_actor = {
             Person(record.name).actor_name.casefold(): record.name
             for record in self._records.table.records()
@@ -125,8 +124,12 @@ class OffboardedUsers:
         }
         if names:
             reason = f"Users: {format_truncated_name_list(sorted(names))}."
-            yield build_runbook_alert(
-                "offboarding", "offboarding", reason=reason, severity=Severity.BAD, page="offboarding", action="Review"
+            yield Problem(
+                key="offboarding",
+                code="offboarding",
+                reason=reason,
+                severity=Severity.BAD,
+                fix=Fix("offboarding", "Review"),
             )
 
     def require_cluster_support(self, *, has_api_key: bool) -> None:

@@ -21,10 +21,9 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Token, has_token_expired
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound, StateNotCurrent
@@ -252,8 +251,8 @@ class RestoreReviews:
         last_use = self._fetches.last_token_use(token.id)
         return last_use is not None and last_use > review.restored_at
 
-    def build_alerts(self) -> Iterator[Alert]:
-        """Yield the alert for an open review, except in a test copy, where the review can't be completed."""
+    def find_problems(self) -> Iterator[Problem]:
+        """Yield a problem for an open review, except in a test copy, where the review can't be completed."""
         review = self.get_open_review()
         if review is None or self._deps.is_test_copy:
             return
@@ -281,14 +280,13 @@ class RestoreReviews:
                 "Certificates that the backup lacks were revoked, so tokens from before the restore get no new names "
                 "from the private CA until the review is complete."
             )
-        yield build_runbook_alert(
-            "restore review",
-            "restore review",
+        yield Problem(
+            key="restore review",
+            code="restore review",
             reason=" ".join(sentences),
             severity=Severity.BAD if held or review.unknown_serials else Severity.WARN,
             since=review.restored_at,
-            page="restore-review",
-            action="Review",
+            fix=Fix("restore-review", "Review"),
         )
 
     async def complete_review(self) -> Sequence[Certificate]:

@@ -11,7 +11,7 @@ import attrs
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.health import PROBLEM_LEVELS, HealthLevel, HealthProblem, HealthTotals, SubjectKind
-from acme_manager.services.alerts.system import SystemAlertContext, issuance_blocking_alerts
+from acme_manager.services.alerts.system import SystemAlertContext, find_issuance_blockers
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.hosts import HostCatalogue
@@ -79,7 +79,7 @@ class HealthReporter:
 
     async def get_host_index(self, access: CertificateAccessFilter) -> HostIndex:
         """Return the visible hosts, including the outages that follow if an issuer provides no new CRLs."""
-        if any(issuance_blocking_alerts(self.context)):
+        if any(find_issuance_blockers(self.context)):
             unavailable = set(self.context.settings.issuers)
         else:
             unavailable = {name for name, finding in self.context.issuer_findings.all().items() if not finding.ok}

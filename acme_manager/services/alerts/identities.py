@@ -2,42 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.domain.problems.active_alert import describe_from_runbook
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.service_manager import adapt_server_commands
-from acme_manager.services.certificates.identity_scan import IdentityReport
+from acme_manager.services.alerts.system import SystemAlertContext
 
 
-def identity_alerts(report: IdentityReport) -> Iterator[Alert]:
-    """Yield one alert for each listed certificate, and one for all others. Only administrators may see them."""
-    entry = get_runbook_entry("identities")
+def find_unrequested_identities(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield one problem for each listed certificate, and one for all others."""
+    report = context.identity_reports.latest()
     for finding in report.findings:
         facts = (
             f"The certificate with the serial number {finding.serial} from the issuer {finding.issuer} also certifies "
             f"{finding.identities}. It is valid until {finding.expires:%-d %b %Y}."
         )
-        yield Alert(
+        yield Problem(
             key=f"identities {finding.issuer} {finding.serial}",
+            code="identities",
             severity=Severity.BAD,
-            title=entry.format_title(finding.key),
-            detail=f"{facts} {entry.alert_advice}",
-            page=build_certificate_page_url(CertificateId.from_key(finding.key)),
-            cause="identities",
-            runbook_key="identities",
+            names=(finding.key,),
+            reason=facts,
+            describe=_describe,
+            fix=Fix(build_certificate_page_url(CertificateId.from_key(finding.key))),
         )
     unlisted = report.total - len(report.findings)
     if unlisted:
         command = adapt_server_commands("`journalctl -u acme-manager -g 'unrequested identities'`")
-        yield Alert(
+        yield Problem(
             key="identities",
+            code="identities",
             severity=Severity.BAD,
-            title=entry.format_title(f"{unlisted:,} more certificates"),
-            detail=f"The leader's log lists all affected certificates: {command}. {entry.alert_advice}",
-            cause="identities",
-            runbook_key="identities",
+            names=(f"{unlisted:,} more certificates",),
+            describe=_describe,
+            reason=f"The leader's log lists all affected certificates: {command}.",
         )
+
+
+def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+    """Return a text that shares a notification with the other findings, although each needs its own revocation."""
+    return replace(describe_from_runbook(problems, reader), cause="identities")

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.state.tables import NodeAttribute
 
@@ -40,14 +41,28 @@ class NodeAlertExchange:
         values = self._attribute.values_by_node(alive_only=False).values()
         return {alert.key for value in values for alert in _decode_alerts(value)}
 
-    def list_alerts_of_all_nodes(self) -> list[Alert]:
-        """Return the alerts of all running nodes, for notifications, which have their own delay."""
-        return list(_merge_alerts(self._attribute.values_by_node()))
+    def merge_problems(self, own: Iterable[Problem], *, is_shared: bool) -> list[Problem]:
+        """Return this node's problems, and the problems that other running nodes have had for a minute.
 
-    def list_lasting_alerts_of_other_nodes(self) -> list[Alert]:
-        """Return the alerts that other running nodes have had for a minute."""
-        alerts = _merge_alerts(self._attribute.values_of_other_nodes())
-        return [alert for alert in alerts if alert.key in self._lasting_keys]
+        The shared list has everything that nodes have published, because notifications have their own delay.
+        """
+        if is_shared:
+            return [_to_problem(alert) for alert in _merge_alerts(self._attribute.values_by_node())]
+        problems = list(own)
+        other_keys = self._lasting_keys - {problem.key for problem in problems}
+        others = _merge_alerts(self._attribute.values_of_other_nodes())
+        return [*problems, *(_to_problem(alert) for alert in others if alert.key in other_keys)]
+
+
+def _to_problem(alert: Alert) -> Problem:
+    return Problem(
+        key=alert.key,
+        code=alert.runbook_key,
+        severity=alert.severity,
+        title=alert.title,
+        detail=alert.detail,
+        fix=Fix(alert.page, alert.action),
+    )
 
 
 def _merge_alerts(values_by_node: Mapping[str, bytes]) -> Iterator[Alert]:

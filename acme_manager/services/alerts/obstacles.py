@@ -14,6 +14,8 @@ from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode, RenewalObstacle, iter_obstacle_reasons
+from acme_manager.domain.problems.active_alert import describe_from_runbook
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.errors import IN_CONFIG_FILE_HINT
 from acme_manager.services.activity.fetches import CertificateFetchLog
@@ -26,7 +28,12 @@ from acme_manager.services.alerts.renewal_blockers import (
     RenewalBlockers,
     is_ca_expiry,
 )
-from acme_manager.services.alerts.system import DNS_CREDENTIALS_ALERT_PREFIX, SystemAlertContext, compute_system_alerts
+from acme_manager.services.alerts.system import (
+    DNS_CREDENTIALS_ALERT_PREFIX,
+    SystemAlertContext,
+    find_issuance_blockers,
+    find_issuer_problems,
+)
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.transitions import compute_coarse_version
@@ -111,8 +118,9 @@ class RenewalObstacleTracker:
         """Return the reason for an obstacle, with no more details than the owner of a certificate may see."""
         if key not in self._reasons:
             alert = describe_obstacle(key)
-            for active in compute_system_alerts(self.context, {}, sees_all=False, is_admin=False):
-                if active.key == key:
+            for problem in (*find_issuance_blockers(self.context), *find_issuer_problems(self.context)):
+                if problem.key == key:
+                    active = describe_from_runbook([problem], Reader())
                     alert = replace(active, detail="See the alert on the Overview page for the cause and the fix.")
             self._reasons[key] = HealthReason(
                 code=ReasonCode.RENEWAL_BLOCKED,

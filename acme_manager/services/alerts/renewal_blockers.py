@@ -18,7 +18,7 @@ from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.system import (
     DNS_CREDENTIALS_ALERT_PREFIX,
     SystemAlertContext,
-    issuance_blocking_alerts,
+    find_issuance_blockers,
 )
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
@@ -151,7 +151,7 @@ def _find_global_blockers(context: SystemAlertContext) -> BlockerDeadlines:
         if run.worker == _RENEWAL_WORKER and (run.error or run.is_overdue(now))
     ]
     hooks = [part for part in _failing_dependencies(context) if part.startswith(_PLUGIN_PREFIX)]
-    broken = [alert.key for alert in issuance_blocking_alerts(context)]
+    broken = [problem.key for problem in find_issuance_blockers(context)]
     broken += [f"worker {run.worker}" for run in workers]
     broken += hooks
     return {part: expiry_times[part] for part in EXPIRING_DEPENDENCIES if part in expiry_times} | dict.fromkeys(

@@ -1,13 +1,12 @@
-"""Computes the alerts of the node, its cluster and its CAs, for the home page and for notifications."""
+"""Finds the problems of the node, its cluster and its CAs."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from operator import attrgetter
-from typing import Any
 
 import attrs
 from msgspec.structs import replace
@@ -16,13 +15,14 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import FAILOVER_SENTENCE_PREFIX, ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
-from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.domain.problems.active_alert import describe_from_runbook
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.domain.times import format_utc_time
@@ -35,14 +35,13 @@ from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
-from acme_manager.services.alerts.identities import identity_alerts
 from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.collections.damage import list_damaged_paths
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
-from acme_manager.services.limits.ca_budgets import IssuerBudget
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import MovedRenewalWindows
 from acme_manager.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.services.runtime.readiness import (
@@ -61,12 +60,13 @@ WINDOWS_ALERT_PREFIX = "windows of "
 DNS_CREDENTIALS_ALERT_PREFIX = "failed DNS credentials "
 NO_LEADER_ALERT_KEY = "leader"
 _READ_ONLY_MESSAGE = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
-PLAIN_HTTP_ALERT_KEY = "plain callers"  # operators know of this alert, since they are migrating to TLS
+_ISSUANCE = Subject(visibility=Visibility.EVERYONE)
+_CLUSTER = Subject(visibility=Visibility.PUBLIC)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class SystemAlertContext:
-    """The inputs from which system alerts are computed."""
+    """The inputs from which the problems of the installation are found."""
 
     cluster: ClusterPort
     settings: Settings
@@ -74,6 +74,7 @@ class SystemAlertContext:
     health: NodeHealthChecker
     storage_denial: LatestDenial
     dependencies: DependencyHealthTracker
+    budgets: CaRateLimitBudgets
     backup: LastBackupMonitor
     issuer_findings: IssuerHealthRegistry
     dns_status: DnsStatusRecords
@@ -87,64 +88,46 @@ class SystemAlertContext:
     offboarded_users: OffboardedUsers
 
 
-def compute_system_alerts(
-    context: SystemAlertContext, budgets: Mapping[str, IssuerBudget], *, sees_all: bool, is_admin: bool
-) -> list[Alert]:
-    """Return the system alerts, the most severe first.
-
-    Without `sees_all`, only alerts that affect an owner's certificates are included.
-    """
-    alerts = [
-        *issuance_blocking_alerts(context, for_owner=not sees_all),
-        *_issuer_health_alerts(context, for_owner=not sees_all),
-    ]
-    if sees_all:
-        alerts += [*_storage_rollback_alerts(context), *_cluster_member_alerts(context), *_dependency_alerts(context)]
-        alerts += [
-            *_background_worker_alerts(context),
-            *_dns_credentials_alerts(context),
-            *_rate_limit_alerts(budgets),
-            *_overdue_backup_alerts(context),
-            *_moved_renewal_window_alerts(context),
-        ]
-    if is_admin:
-        alerts += [*identity_alerts(context.identity_reports.latest()), *_previous_ca_certificate_alerts(context)]
-        alerts += [
-            *_damaged_record_alerts(context),
-            *context.restore_reviews.build_alerts(),
-            *context.offboarded_users.build_alerts(),
-            *_configuration_alerts(context),
-            *_unencrypted_api_alerts(context),
-            *_plain_http_caller_alerts(context),
-            *_log_warning_alerts(context),
-        ]
-    return sorted(alerts, key=lambda alert: alert.severity.rank)
+def build_issuer_subject(name: str, visibility: Visibility = Visibility.PUBLIC) -> Subject:
+    """Return an issuer as the subject of a problem."""
+    return Subject(ref=Ref(kind=ObjectKind.ISSUER, name=name), visibility=visibility)
 
 
-def issuance_blocking_alerts(context: SystemAlertContext, *, for_owner: bool = False) -> Iterator[Alert]:
-    """Yield the alerts that stop all orders and renewals. `for_owner` selects the wording for non-administrators."""
-    yield from _no_leader_alerts(context, for_owner=for_owner)
-    yield from _storage_alerts(context, for_owner=for_owner)
+def find_issuance_blockers(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the problems that stop all orders and renewals. No leader can notify about them: see dispatcher.py."""
+    yield from _find_missing_leader(context)
+    yield from _find_unavailable_storage(context)
 
 
-def _no_leader_alerts(context: SystemAlertContext, *, for_owner: bool = False) -> Iterator[Alert]:
+def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
     error = get_write_unavailable_error(context.cluster)
     if error is None or _is_leader_unreachable_from_here(context):
         return
     if isinstance(error, WrongStorage):
         key = f"storage of {context.cluster.name}"
-        yield build_runbook_alert(
-            key, error.runbook_key, "This node", reason=error, severity=Severity.BAD, for_owner=for_owner
+        yield Problem(
+            key=key,
+            code=error.runbook_key,
+            subject=_ISSUANCE,
+            names=("This node",),
+            reason=str(error),
+            severity=Severity.BAD,
         )
         return
     runbook_key = "cluster without storage" if isinstance(error, StorageUnavailable) else error.runbook_key or "cluster"
     detail = f"{format_as_sentence(error)} {_READ_ONLY_MESSAGE}"
-    yield build_runbook_alert(
-        NO_LEADER_ALERT_KEY, runbook_key, reason=detail, severity=Severity.BAD, page="cluster", for_owner=for_owner
+    yield Problem(
+        key=NO_LEADER_ALERT_KEY,
+        code=runbook_key,
+        subject=_ISSUANCE,
+        reason=detail,
+        severity=Severity.BAD,
+        fix=Fix("cluster"),
+        needs_person=False,
     )
 
 
-def _storage_alerts(context: SystemAlertContext, *, for_owner: bool) -> Iterator[Alert]:
+def _find_unavailable_storage(context: SystemAlertContext) -> Iterator[Problem]:
     error = context.health.latest.get("storage")
     if error:
         detail = (
@@ -153,34 +136,46 @@ def _storage_alerts(context: SystemAlertContext, *, for_owner: bool) -> Iterator
         )
         denial = context.storage_denial()
         runbook_key = denial.runbook_key if denial else "storage"
-        alert = build_runbook_alert("storage", runbook_key, reason=detail, severity=Severity.BAD, for_owner=for_owner)
-        yield replace(alert, title=get_runbook_entry("storage").title)
+        yield Problem(
+            key="storage",
+            code=runbook_key,
+            subject=_ISSUANCE,
+            severity=Severity.BAD,
+            title=get_runbook_entry("storage").title,
+            reason=detail,
+            needs_person=False,
+        )
 
 
-def _storage_rollback_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_storage_rollback(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield a problem if storage was restored from a snapshot."""
     if rollback := context.health.latest.get("restored"):
-        yield build_runbook_alert("restored", "restored", reason=rollback)
+        yield Problem(key="restored", code="restored", subject=_CLUSTER, reason=rollback)
 
 
-def _damaged_record_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_damaged_records(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield a problem if records in storage can't be read."""
     paths = list_damaged_paths(context.cluster)
     if paths:
         reason = f"Unreadable: {format_truncated_name_list(paths)}"
-        yield build_runbook_alert("damaged records", "damaged records", reason=reason, severity=Severity.BAD)
+        yield Problem(key="damaged records", code="damaged records", reason=reason, severity=Severity.BAD)
 
 
-def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> Iterator[Alert]:
-    alert = partial(build_runbook_alert, page="issuers", for_owner=for_owner)
+def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the failed health checks of issuers, and their warnings."""
     for name, finding in context.issuer_findings.all().items():
+        subject = build_issuer_subject(name, Visibility.EVERYONE)
+        problem = partial(Problem, subject=subject, names=(name,), fix=Fix("issuers"))
         if not finding.ok:
-            runbook_key = _issuer_runbook_key(context.settings.issuers.get(name), finding)
+            code = _issuer_runbook_key(context.settings.issuers.get(name), finding)
             reason = format_as_sentence(finding.error) + _describe_failover(context, name)
-            yield alert(ISSUER_ALERT_PREFIX + name, runbook_key, name, reason=reason, since=finding.since)
+            yield problem(key=ISSUER_ALERT_PREFIX + name, code=code, reason=reason, since=finding.since)
         if finding.warning:
-            yield alert(ACCOUNT_ALERT_PREFIX + name, finding.warning_key, name, reason=finding.warning)
+            yield problem(key=ACCOUNT_ALERT_PREFIX + name, code=finding.warning_key, reason=finding.warning)
 
 
-def _dns_credentials_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the DNS credentials whose failure blocks renewals."""
     can_store_parts = context.cluster.get_data_format() >= formats.ALERT_PARTS
     for name, failures in context.dns_status.find_blocking_failures().items():
         status = max(failures.values(), key=lambda failure: failure.at)
@@ -188,13 +183,14 @@ def _dns_credentials_alerts(context: SystemAlertContext) -> Iterator[Alert]:
         if len(failures) > 1:
             zones = (zone or failure.domain for zone, failure in failures.items())
             reason = f"Failed zones: {format_truncated_name_list(zones, len(failures))}. {reason}"
-        yield build_runbook_alert(
-            DNS_CREDENTIALS_ALERT_PREFIX + name,
-            "failed DNS credentials",
-            name,
+        yield Problem(
+            key=DNS_CREDENTIALS_ALERT_PREFIX + name,
+            code="failed DNS credentials",
+            subject=Subject(ref=Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name), visibility=Visibility.PUBLIC),
+            names=(name,),
             reason=reason,
-            page="dns",
             parts=tuple(failures) if can_store_parts else (),
+            fix=Fix("dns"),
         )
 
 
@@ -215,14 +211,21 @@ def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerHealth) -> s
     return PRIVATE_CA if finding.directory else "private CA unavailable"
 
 
-def _previous_ca_certificate_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_certificates_of_previous_cas(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the issuers that still have certificates from their previous CA."""
     for name, finding in context.issuer_findings.all().items():
         if finding.from_before:
             subject = "A certificate" if finding.from_before == 1 else f"{finding.from_before} certificates"
             since = finding.new_ca_since  # unknown for a CA without an ACME account
             detail = f"The issuer has used its current CA since {format_utc_time(since)}." if since else ""
-            yield build_runbook_alert(
-                OTHER_CA_ALERT_PREFIX + name, "other CA", subject, name, reason=detail, since=since, page="operations"
+            yield Problem(
+                key=OTHER_CA_ALERT_PREFIX + name,
+                code="other CA",
+                subject=build_issuer_subject(name, Visibility.ADMINISTRATORS),
+                names=(subject, name),
+                reason=detail,
+                since=since,
+                fix=Fix("operations"),
             )
 
 
@@ -241,27 +244,46 @@ def _storage_error_caused_by_down_nodes(context: SystemAlertContext) -> str:
     )
 
 
-def _cluster_member_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_member_problems(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the other nodes that are down, or use the wrong storage."""
     members = context.cluster.describe_members()
     _, _, storage = _storage_error_caused_by_down_nodes(context).partition(": ")
     for member in members:
         if member.get("trouble") and member["name"] != context.cluster.name:
             key = f"storage of {member['name']}"
             name = f"Node {member['name']}"
-            yield build_runbook_alert(
-                key, "wrong storage", name, reason=member["trouble"], severity=Severity.BAD, page="cluster"
+            yield Problem(
+                key=key,
+                code="wrong storage",
+                subject=_CLUSTER,
+                names=(name,),
+                reason=member["trouble"],
+                severity=Severity.BAD,
+                fix=Fix("cluster"),
             )
         if member.get("state") == "Unhealthy":
             key = f"node {member['name']}"
             detail = storage and f"Embedded storage reports: {storage}"
-            yield build_runbook_alert(
-                key, "node", member["name"], reason=detail, since=member.get("heartbeat"), page="cluster"
+            yield Problem(
+                key=key,
+                code="node",
+                subject=_CLUSTER,
+                names=(member["name"],),
+                reason=detail,
+                since=member.get("heartbeat"),
+                fix=Fix("cluster"),
             )
     member_names = {member["name"] for member in members}
     if missing_voters := [
         name for name in context.cluster.get_statistics().get("voters", ()) if name not in member_names
     ]:
-        yield build_runbook_alert("voters", "node", format_truncated_name_list(missing_voters), page="cluster")
+        yield Problem(
+            key="voters",
+            code="node",
+            subject=_CLUSTER,
+            names=(format_truncated_name_list(missing_voters),),
+            fix=Fix("cluster"),
+        )
 
 
 def _is_leader_unreachable_from_here(context: SystemAlertContext) -> bool:
@@ -269,75 +291,96 @@ def _is_leader_unreachable_from_here(context: SystemAlertContext) -> bool:
     return context.cluster.get_statistics().get("leader_elsewhere") is not None
 
 
-def _dependency_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def _find_failing_dependencies(context: SystemAlertContext) -> Iterator[Problem]:
     if _is_leader_unreachable_from_here(context):
         detail = f"{format_as_sentence(context.cluster.explain_why_not_writable())} Write requests to this node fail."
-        yield build_runbook_alert("leader elsewhere", "forwarding", reason=detail, page="cluster")
+        yield Problem(key="leader elsewhere", code="forwarding", subject=_CLUSTER, reason=detail, fix=Fix("cluster"))
     for part, error in context.dependencies.latest_results().items():
         if error and error != _storage_error_caused_by_down_nodes(context):
-            yield build_runbook_alert(part, part, part.partition(" ")[2], reason=error)
+            yield Problem(key=part, code=part, subject=_CLUSTER, names=(part.partition(" ")[2],), reason=error)
 
 
-def _background_worker_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the workers whose last run has failed, or whose next run is overdue."""
     now = context.clock.now()
     has_leader = context.cluster.get_leader_name() is not None
     for run in context.worker_runs.latest_runs():
         if run.error or (run.is_overdue(now) and (has_leader or not run.leader_only)):
-            reason = run.error or "Its next run is overdue"
-            since = run.succeeded if run.error else run.ended
-            yield build_runbook_alert(
-                f"worker {run.worker}", "worker", run.title, run.node, reason=reason, since=since, page="cluster"
+            key = f"worker {run.worker}"
+            shared_cause = run.cause if run.error else "overdue"
+            yield Problem(
+                key=key,
+                code="worker",
+                subject=_CLUSTER,
+                names=(run.title, run.node),
+                reason=run.error or "The next run is overdue",
+                since=run.succeeded if run.error else run.ended,
+                fix=Fix("cluster"),
+                group=f"workers {shared_cause}" if shared_cause else "",
+                notified_as=key,
+                facts=run,
+                describe=_describe_workers,
             )
 
 
-def _overdue_backup_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def _describe_workers(problems: Sequence[Problem], reader: Reader) -> Alert:
+    alert = describe_from_runbook(problems, reader)
+    if len(problems) == 1:
+        return replace(alert, key=problems[0].key)
+    nodes = format_truncated_name_list(sorted({problem.names[1] for problem in problems}))
+    return replace(alert, title=f"{len(problems)} workers are failing on {nodes}")
+
+
+def find_overdue_backup(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield a problem if the scheduled backup is overdue."""
     status = context.backup.record
     if status is not None and status.is_overdue(context.clock.now()):
         reason = "The scheduled backup is overdue" if status.last else "No backup has succeeded yet"
-        yield build_runbook_alert("backup", "backup", reason=reason, since=status.last)
+        yield Problem(key="backup", code="backup", subject=_CLUSTER, reason=reason, since=status.last)
 
 
-def _moved_renewal_window_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_moved_renewal_windows(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the issuers that ask for the early renewal of many certificates."""
     for name, moved in context.moved_windows.items():
         if moved.should_alert(context.clock.now().timestamp()):
-            yield build_runbook_alert(
-                WINDOWS_ALERT_PREFIX + name,
-                "windows",
-                name,
+            yield Problem(
+                key=WINDOWS_ALERT_PREFIX + name,
+                code="windows",
+                subject=build_issuer_subject(name),
+                names=(name,),
                 reason=f"Certificates affected so far: {moved.number:,}",
                 since=datetime.fromtimestamp(moved.many_since, UTC),
-                page=build_page_url("operation-new", kind="replace", ari="on", issuers=name),
-                action="Replace now",
-                urgent=True,
+                is_urgent=True,
+                fix=Fix(
+                    build_page_url("operation-new", kind="replace", ari="on", issuers=name),
+                    "Replace now",
+                    needs_admin=True,
+                ),
             )
 
 
-def _configuration_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def _find_configuration_problems(context: SystemAlertContext) -> Iterator[Problem]:
     if context.settings.reload_error:
-        yield build_runbook_alert("config.yml", "config.yml", reason=context.settings.reload_error)
+        yield Problem(key="config.yml", code="config.yml", reason=context.settings.reload_error)
     if context.settings.pending_restart:
-        yield build_runbook_alert("restart", "restart", reason=context.settings.pending_restart)
+        yield Problem(key="restart", code="restart", reason=context.settings.pending_restart)
     if lockout := context.settings.config.admin_lockout_error:
-        yield build_runbook_alert(
-            "locked out", "locked out", reason=f"{lockout.where} {lockout.message}", severity=Severity.BAD
+        yield Problem(
+            key="locked out", code="locked out", reason=f"{lockout.where} {lockout.message}", severity=Severity.BAD
         )
 
 
-def _unencrypted_api_alerts(context: SystemAlertContext) -> Iterator[Alert]:
-    if context.plain_http.exposed:
-        yield build_runbook_alert("plain http", "plain http")
-
-
-def _plain_http_caller_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+def find_plain_http_callers(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield a reminder during a migration to TLS. Operators know of the migration, so they are not notified."""
     callers = context.plain_http.recent_callers()
     if callers or context.plain_http.is_plain_http_unused:
         unused_message = "No client has used plain HTTP for a day. Also check jobs that run only weekly or monthly"
         reason = f"These clients use plain HTTP: {format_truncated_name_list(callers)}" if callers else unused_message
-        yield build_runbook_alert(PLAIN_HTTP_ALERT_KEY, "plain callers", reason=reason)
+        yield Problem(key="plain callers", code="plain callers", reason=reason, needs_person=False)
 
 
-def _log_warning_alerts(context: SystemAlertContext) -> Iterator[Alert]:
-    """Yield an alert for each warning that only logs report, merged across nodes. Transient warnings have an end."""
+def find_log_warnings(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield each warning that only logs report, merged across nodes. Transient warnings have an end."""
     warnings_by_text = defaultdict[str, dict[str, LoggedWarning]](dict)
     now = context.clock.now()
     for node, warnings in sorted(context.node_status.log_warnings_by_node().items()):
@@ -346,51 +389,36 @@ def _log_warning_alerts(context: SystemAlertContext) -> Iterator[Alert]:
                 warnings_by_text[warning.text][node] = warning
     for text, warnings_by_node in warnings_by_text.items():
         last = max(warnings_by_node.values(), key=attrgetter("last"))
-        details: dict[str, Any] = {
-            "since": last.first,
-            "until": None if last.is_recurring else last.until,
-            "page": "notifications" if last.row == "messages" else "cluster",
-        }
         runbook_key = last.row if last.row in load_runbook_entries() else "log"  # a later release may know more
-        yield build_runbook_alert(
-            f"log {text}", runbook_key, format_truncated_name_list(warnings_by_node), text, reason=last.about, **details
+        yield Problem(
+            key=f"log {text}",
+            code=runbook_key,
+            names=(format_truncated_name_list(warnings_by_node), text),
+            reason=last.about,
+            since=last.first,
+            until=None if last.is_recurring else last.until,
+            fix=Fix("notifications" if last.row == "messages" else "cluster"),
+            needs_person=last.is_recurring,
         )
-
-
-def _rate_limit_alerts(budgets: Mapping[str, IssuerBudget]) -> Iterator[Alert]:
-    """Yield one alert for each CA whose exhausted rate limits block all orders, or all orders for a domain."""
-    for name, budget in budgets.items():
-        if exhausted := list(_describe_exhausted_limits(budget)):
-            detail = " ".join(detail for detail, _until in exhausted)
-            until = max((until for _detail, until in exhausted if until is not None), default=None)
-            yield build_runbook_alert(
-                f"limits of {name}", "rate_limit", name, reason=detail, until=until, page="issuers"
-            )
-
-
-def _describe_exhausted_limits(budget: IssuerBudget) -> Iterator[tuple[str, datetime | None]]:
-    for pause in budget.pauses:
-        if not pause.about:
-            yield "The CA has asked this server to pause its orders.", pause.until
-    for kind in (RateLimitKind.ORDERS, RateLimitKind.DOMAIN):
-        empty = [level for level in budget.levels if level.kind is kind and not level.left]
-        limit = budget.limits.get_limit(kind)
-        if empty and limit is not None:
-            bucket = (
-                ACCOUNT_BUCKET
-                if kind is RateLimitKind.ORDERS
-                else RateLimitBucket(kind, format_truncated_name_list(level.about for level in empty))
-            )
-            free = min((level.next_free for level in empty if level.next_free), default=None)
-            yield f"Limit reached: {bucket.describe_limit(limit)}.", free
 
 
 def get_no_leader_alert(context: SystemAlertContext) -> Alert | None:
     """Return the alert for a cluster without a leader, with an episode ID that all nodes share, or None."""
-    alert = next((candidate for candidate in _no_leader_alerts(context) if candidate.key == NO_LEADER_ALERT_KEY), None)
-    return alert and replace(alert, episode=str(context.cluster.get_statistics().get("leader_since") or ""))
+    for problem in _find_missing_leader(context):
+        if problem.key == NO_LEADER_ALERT_KEY:
+            episode = str(context.cluster.get_statistics().get("leader_since") or "")
+            return replace(describe_from_runbook([problem], Reader()), episode=episode)
+    return None
+
+
+def find_local_problems(context: SystemAlertContext) -> Iterator[Problem]:
+    """Yield the problems that only this node can detect about itself."""
+    yield from _find_failing_dependencies(context)
+    yield from _find_configuration_problems(context)
+    if context.plain_http.exposed:
+        yield Problem(key="plain http", code="plain http")
 
 
 def node_local_alerts(context: SystemAlertContext) -> Sequence[Alert]:
-    """Return the alerts that only this node can detect about itself."""
-    return [*_dependency_alerts(context), *_configuration_alerts(context), *_unencrypted_api_alerts(context)]
+    """Return this node's own problems in the form that nodes exchange."""
+    return [describe_from_runbook([problem], Reader()) for problem in find_local_problems(context)]

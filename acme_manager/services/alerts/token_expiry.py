@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from itertools import product
 from operator import itemgetter
 
+from msgspec.structs import replace
+
+from acme_manager.domain.access.filter import Owner
 from acme_manager.domain.access.token import (
     EXPIRY_NOTICE,
     Scope,
@@ -17,9 +20,11 @@ from acme_manager.domain.access.token import (
     parse_token_expiry,
 )
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.severity import Severity
-from acme_manager.ports.acme_clients import AcmeClientQueries
-from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.domain.problems.active_alert import describe_from_runbook
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Reader, Subject
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
 
@@ -61,31 +66,34 @@ class _ReplacementCandidates:
         return False
 
 
-async def build_token_expiry_alerts(
-    tokens: TokenIndex, fetches: CertificateFetchLog, acme_clients: AcmeClientQueries, now: datetime
-) -> list[tuple[str, Alert]]:
-    """Return the owner and the alert of each token that expires soon and has no replacement, the earliest first."""
+async def find_expiring_tokens(state: NodeState) -> Iterable[Problem]:
+    """Return the tokens that expire soon and have no replacement, the earliest first."""
+    tokens = state.sources.deps.state.token_index
+    fetches = state.sources.fetches
+    now = state.now
     expiring = []
     async for token in CooperativeIterator(tokens.list_expiring_before(now + EXPIRY_NOTICE)):
+        if not state.scope.covers(Owner(token.username)):
+            continue
         expires_at = parse_token_expiry(token.expires)
         if is_credential_expiring_soon(estimate_secret_creation_time(token, expires_at), expires_at, now):
             expiring.append((token, expires_at))
     remaining = await _list_tokens_by_expiry(tokens, {token.username for token, _ in expiring})
     candidates = _ReplacementCandidates()
     yielder = PeriodicYielder()
-    alerts = []
+    problems = []
     for token, expires_at in reversed(expiring):  # so that the candidates are the tokens that expire later
         while remaining and remaining[-1][1] > expires_at:
             candidates.add(*remaining.pop())
             await yielder.yield_if_due()
-        accounts = acme_clients.get_account_ids_for_token(token.id)
+        accounts = state.sources.acme_clients.get_account_ids_for_token(token.id)
         gap_end = fetches.get_token_use_gap_end(token)
         if accounts or not candidates.has_replacement(token, fetches.last_token_use(token.id)):
-            alerts.append((token.username, _build_alert(token, expires_at, _token_expiry_advice(token, accounts))))
+            problems.append(_build_problem(token, expires_at, _token_expiry_advice(token, accounts)))
         elif gap_end is not None and not candidates.has_replacement(token, gap_end):  # the latest possible lost use
-            alerts.append((token.username, _build_alert(token, expires_at, _UNKNOWN_USAGE_ADVICE)))
+            problems.append(_build_problem(token, expires_at, _UNKNOWN_USAGE_ADVICE))
         await yielder.yield_if_due()
-    return alerts[::-1]
+    return problems[::-1]
 
 
 async def _list_tokens_by_expiry(tokens: TokenIndex, owners: Collection[str]) -> list[tuple[Token, datetime]]:
@@ -94,17 +102,26 @@ async def _list_tokens_by_expiry(tokens: TokenIndex, owners: Collection[str]) ->
     return sorted([(token, parse_token_expiry(token.expires)) async for token in owned], key=itemgetter(1))
 
 
-def _build_alert(token: Token, expires_at: datetime, advice: str) -> Alert:
+def _build_problem(token: Token, expires_at: datetime, advice: str) -> Problem:
     key = f"token {token.id}"
     name = f" ({token.purpose})" if token.purpose else ""
-    return Alert(
+    return Problem(
         key=key,
-        severity=Severity.WARN,
+        code="expiring token",
+        subject=Subject(ref=Ref(kind=ObjectKind.TOKEN, name=token.id, owner=token.username)),
         title=f"A token of {token.username} expires on {expires_at:%-d %b %Y}",
         detail=f"After that date, requests with {key}{name} are rejected. {advice}",
         until=expires_at,
-        page="tokens",
+        fix=Fix("tokens"),
+        facts=token,
+        describe=_describe,
     )
+
+
+def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+    """Return the text, without a link for a reader who can't open the Tokens page."""
+    alert = describe_from_runbook(problems, reader)
+    return alert if reader.only_token_id is None else replace(alert, page="")
 
 
 def _token_expiry_advice(token: Token, acme_accounts: Collection[str]) -> str:

@@ -7,17 +7,20 @@ from collections.abc import Mapping
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Token, has_token_expired
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Subject
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
 UNRESTRICTED_CA_ALERT_PREFIX = "unrestricted CA "
 
 
-async def unrestricted_ca_alerts(deps: NodeDeps) -> list[Alert]:
-    """Return an alert for each unrestricted private issuer, with the tokens that can get any name from it."""
+async def find_unrestricted_cas(state: NodeState) -> list[Problem]:
+    """Return each unrestricted private issuer, with the tokens that can get any name from it."""
+    deps = state.sources.deps
     issuers = deps.context.settings.issuers
     exposed = [name for name, config in issuers.items() if config.type == VAULT_PKI and not config.restricted]
     if not exposed:
@@ -27,7 +30,7 @@ async def unrestricted_ca_alerts(deps: NodeDeps) -> list[Alert]:
         async for token in CooperativeIterator(deps.state.token_index.list_requesting_tokens())
         if _can_token_request_any_name(deps, token)
     ]
-    alerts = []
+    problems = []
     for issuer in exposed:
         usable_via = _issuers_falling_back_to(issuer, issuers)
         tokens = [
@@ -40,12 +43,17 @@ async def unrestricted_ca_alerts(deps: NodeDeps) -> list[Alert]:
                 "These tokens are not limited to specific names: "
                 f"{format_truncated_name_list(sorted(map(_describe_token, tokens)))}"
             )
-            alerts.append(
-                build_runbook_alert(
-                    UNRESTRICTED_CA_ALERT_PREFIX + issuer, "unrestricted CA", issuer, reason=details, page="tokens"
+            problems.append(
+                Problem(
+                    key=UNRESTRICTED_CA_ALERT_PREFIX + issuer,
+                    code="unrestricted CA",
+                    subject=Subject(ref=Ref(kind=ObjectKind.ISSUER, name=issuer)),
+                    names=(issuer,),
+                    reason=details,
+                    fix=Fix("tokens"),
                 )
             )
-    return alerts
+    return problems
 
 
 def _can_token_request_any_name(deps: NodeDeps, token: Token) -> bool:

@@ -64,6 +64,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         health=health.checker,
         storage_denial=health.storage_denial,
         dependencies=health.dependencies,
+        budgets=budgets,
         backup=health.backup,
         issuer_findings=context.issuer_health,
         dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),

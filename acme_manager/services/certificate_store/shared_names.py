@@ -7,18 +7,18 @@ derived from that entry for a week.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import timedelta
 
 import attrs
 import msgspec
 
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.entries import with_typed_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.audit.log import AuditLog
@@ -63,8 +63,8 @@ class SharedNameMonitor:
             )
         return {"names": len(shared)}
 
-    def iter_recent_alerts(self) -> Iterator[tuple[SharedName, Alert]]:
-        """Yield the shared names of the last week that were not revoked, each with the alert for the first owner."""
+    def _iter_recent(self) -> Iterator[tuple[SharedName, Problem]]:
+        """Yield the shared names of the last week that were not revoked, each with the first owner's problem."""
         now = self.deps.clock.now()
         get_certificate = self.deps.state.certificates.get
         revoked_at = {
@@ -75,17 +75,15 @@ class SharedNameMonitor:
         for entry in map(with_typed_fields, self.audit.recent_entries_for_action("certificate.share")):
             name = entry.shared_name
             new = entry.shared_with
+            existing = get_certificate(entry.object)
             until = from_unix_milliseconds(entry.at) + _ALERT_DURATION
-            if (
-                now < until
-                and get_certificate(entry.object)
-                and (get_certificate(new) or revoked_at.get(new, 0) < entry.at)
-            ):
+            if now < until and existing and (get_certificate(new) or revoked_at.get(new, 0) < entry.at):
                 yield (
                     SharedName(name=name, existing_key=entry.object, new_key=new),
-                    Alert(
+                    Problem(
                         key=f"name {name} of {entry.object} in {new}",
-                        severity=Severity.WARN,
+                        code="shared name",
+                        subject=Subject(visibility=Visibility.PUBLIC, shared_with=(existing.owner,), resource=existing),
                         title=f"{CertificateId.from_key(new).owner} also obtained a certificate for {name}",
                         detail=(
                             "Another owner now has a certificate for a name that you use. If that is not intended, "
@@ -93,17 +91,17 @@ class SharedNameMonitor:
                             "names on the Teams page."
                         ),
                         until=until,
-                        page=build_certificate_page_url(CertificateId.from_key(entry.object)),
+                        fix=Fix(build_certificate_page_url(CertificateId.from_key(entry.object))),
                     ),
                 )
 
-    def list_alerts(self, is_visible: Callable[[str], bool]) -> list[Alert]:
-        """Return the alerts for the existing certificates whose key `is_visible` accepts."""
-        return [alert for shared_name, alert in self.iter_recent_alerts() if is_visible(shared_name.existing_key)]
+    def find_problems(self) -> list[Problem]:
+        """Return a problem for each certificate whose name another owner has recently obtained."""
+        return [problem for _, problem in self._iter_recent()]
 
     def names_shared_by_new_certificate(self, key: str) -> Sequence[str]:
         """Return the names of a new certificate that other owners had."""
-        return sorted({shared_name.name for shared_name, _ in self.iter_recent_alerts() if shared_name.new_key == key})
+        return sorted({shared_name.name for shared_name, _ in self._iter_recent() if shared_name.new_key == key})
 
 
 async def find_shared_names(state: ClusterState, certificates: Collection[Certificate]) -> Sequence[SharedName]:

@@ -17,8 +17,7 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
@@ -34,6 +33,9 @@ from acme_manager.domain.dane import (
 )
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.problems.active_alert import describe_from_runbook
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
@@ -122,14 +124,14 @@ class TlsaMonitor:
         """Return the last result for a certificate, or None if no TLSA record is known."""
         return self._results.get(certificate.key)
 
-    def build_mismatch_alerts(self, is_visible: Callable[[Certificate], bool]) -> Iterator[Alert]:
-        """Yield one alert for each certificate whose records don't match now, or won't match after the renewal."""
+    def find_problems(self, scope: CertificateAccessFilter) -> Iterator[Problem]:
+        """Yield each certificate whose records don't match now, or won't match after the renewal."""
         for key, result in self._results.items():
             certificate = self.deps.state.certificates.get(key)
-            if certificate is None or not is_visible(certificate):
+            if certificate is None or not scope.covers(certificate):
                 continue
             if result.worst_problem is not None:
-                yield self._build_mismatch_alert(certificate, result, result.worst_problem)
+                yield self._build_problem(certificate, result, result.worst_problem)
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each certificate whose result changes, while the block runs."""
@@ -140,7 +142,7 @@ class TlsaMonitor:
         result = self.get_last_result(certificate)
         if result is None or result.worst_problem is None:
             return
-        alert = self._build_mismatch_alert(certificate, result, result.worst_problem)
+        alert = describe_from_runbook([self._build_problem(certificate, result, result.worst_problem)], Reader())
         yield HealthReason(
             code=ReasonCode.DANE_MISMATCH,
             message=format_as_sentence(alert.title),
@@ -255,7 +257,7 @@ class TlsaMonitor:
         if result != self.get_last_result(current):
             self._results.put(current.key, result)
 
-    def _build_mismatch_alert(self, certificate: Certificate, result: TlsaResult, status: TlsaStatus) -> Alert:
+    def _build_problem(self, certificate: Certificate, result: TlsaResult, status: TlsaStatus) -> Problem:
         names = format_truncated_name_list(
             sorted(name for name, name_status in result.statuses.items() if name_status is status)
         )
@@ -272,11 +274,12 @@ class TlsaMonitor:
             reason = f"The TLSA record at {names} pins the whole certificate, which changes at every renewal"
         if status is not TlsaStatus.NEXT_KEY_MISMATCH:
             reason += f". The record for the current key is: {result.record_to_publish}"
-        return build_runbook_alert(
-            f"{_RUNBOOK_ENTRIES[status]} {certificate.key}",
-            _RUNBOOK_ENTRIES[status],
-            format_certificate_title(certificate),
+        return Problem(
+            key=f"{_RUNBOOK_ENTRIES[status]} {certificate.key}",
+            code=_RUNBOOK_ENTRIES[status],
+            subject=Subject(visibility=Visibility.PUBLIC, shared_with=(certificate.owner,), resource=certificate),
+            names=(format_certificate_title(certificate),),
             reason=reason,
             severity=Severity.BAD if status is TlsaStatus.MISMATCH else Severity.WARN,
-            page=build_certificate_page_url(certificate.id),
+            fix=Fix(build_certificate_page_url(certificate.id)),
         )

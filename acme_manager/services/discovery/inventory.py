@@ -378,14 +378,13 @@ class DiscoveryInventory:
             fresh, ours=fresh.get_managed_key_visible_to(access), partly=entry.partly, protected_by=protected_by
         )
 
-    def list_new_certificates(self, is_selected_owner: Callable[[str], bool] | None) -> Sequence[DiscoveryEntry]:
-        """Return the unmanaged certificates first seen yesterday, for some owners or for administrators (None)."""
-        if is_selected_owner is None:
-            return self._new_by_owner.get(None, ())
-        owners = (owner for owner in self._new_by_owner if owner is not None and is_selected_owner(owner))
-        return list(
-            {entry.about.certificate: entry for owner in owners for entry in self._new_by_owner[owner]}.values()
-        )
+    def list_new_certificates(self, owner: str | None) -> Sequence[DiscoveryEntry]:
+        """Return the unmanaged certificates first seen yesterday, for an owner or for administrators (None)."""
+        return self._new_by_owner.get(owner, ())
+
+    def list_owners_with_new_certificates(self) -> Sequence[str]:
+        """Return the owners for which `list_new_certificates` has a result."""
+        return [owner for owner in self._new_by_owner if owner is not None]
 
     async def classify_changed_certificates(self) -> None:
         """Classify the certificates whose observations changed. Raises StillStarting until the state is loaded."""

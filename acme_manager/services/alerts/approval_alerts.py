@@ -3,68 +3,75 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from acme_manager.domain.access.approval import ApprovalRequest, ApprovalStatus
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.util.concurrency import CooperativeIterator
 
 _OUTCOME_ALERT_DURATION = timedelta(days=7)
 _PAGE = "approvals"
 
 
-async def build_approval_alerts(
-    approvals: Approvals,
-    requests: Iterable[ApprovalRequest],
-    is_selected_owner: Callable[[str], bool] | None,
-    now: datetime,
-) -> list[Alert]:
-    """Return the alerts for the owners that `is_selected_owner` accepts, or for administrators if it is None."""
+async def find_pending_acme_clients(state: NodeState) -> Iterable[Problem]:
+    """Return one problem for all ACME clients that wait for an administrator's approval."""
+    count = state.sources.acme_clients.count_accounts_awaiting_approval()
+    if not count:
+        return ()
+    title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
+    return [Problem(key="ACME clients", code="ACME clients", title=title, fix=Fix("acme-clients", "Review"))]
+
+
+async def find_approval_requests(state: NodeState) -> Iterable[Problem]:
+    """Return the pending requests, and the recent decisions on which the requester has not acted yet."""
+    approvals = state.sources.approvals
     get_held_names = functools.cache(approvals.get_held_names)
-    alerts = []
-    async for request in CooperativeIterator(requests):
+    problems = []
+    async for request in CooperativeIterator(await approvals.list_all_requests()):
         if request.status is ApprovalStatus.PENDING:
-            if is_selected_owner is None or any(map(is_selected_owner, request.outstanding_teams)):
-                alerts.append(_build_pending_alert(approvals, request))
+            if state.scope.owner in {None, *request.outstanding_teams}:
+                problems.append(_build_pending_problem(approvals, request))
             continue
         until = from_unix_milliseconds(request.changed_at) + _OUTCOME_ALERT_DURATION
-        if is_selected_owner is None or not is_selected_owner(request.owner) or now >= until:
+        if state.now >= until or not (state.is_shared or state.scope.owner == request.owner):
             continue
         may_proceed = request.status in {ApprovalStatus.APPROVED, ApprovalStatus.NOT_REQUIRED}
         if may_proceed and request.name in get_held_names(request.owner, request.issuer):
             continue
-        alerts.append(_build_outcome_alert(request, until))
-    return alerts
+        problems.append(_build_outcome_problem(request, until))
+    return problems
 
 
-def _build_outcome_alert(request: ApprovalRequest, until: datetime) -> Alert:
-    return Alert(
+def _build_outcome_problem(request: ApprovalRequest, until: datetime) -> Problem:
+    return Problem(
         key=f"answer {_build_alert_key(request)}",
-        severity=Severity.WARN,
+        code="approval decided",
+        subject=Subject(visibility=Visibility.OWNERS_ONLY, shared_with=(request.owner,), resource=request),
         title=_format_outcome_title(request),
         detail=f"Reason: {request.reason}" if request.reason else "",
         until=until,
-        page=_PAGE,
+        fix=Fix(_PAGE),
     )
 
 
-def _build_pending_alert(approvals: Approvals, request: ApprovalRequest) -> Alert:
+def _build_pending_problem(approvals: Approvals, request: ApprovalRequest) -> Problem:
     detail = f"Requested by {approvals.describe_requester(request)}. Issuer: {request.issuer or 'all issuers'}."
     if request.purpose:
         detail += f" Purpose: {request.purpose.rstrip('.')}."
-    return Alert(
+    return Problem(
         key=f"question {_build_alert_key(request)}",
-        severity=Severity.WARN,
+        code="approval pending",
+        subject=Subject(shared_with=tuple(request.outstanding_teams), resource=request),
         title=f"{request.owner} requests approval for {request.name}",
         detail=f"{detail} Needs the approval of: {format_truncated_name_list(request.outstanding_teams)}.",
         since=from_unix_milliseconds(request.requested_at),
-        page=_PAGE,
-        action="Review",
+        fix=Fix(_PAGE, "Review"),
     )
 
 
