@@ -153,8 +153,8 @@ class DnsCredentialsReserved(InvalidRequest):
 
     def __init__(self, name: str, owner: str) -> None:
         super().__init__(
-            f"the DNS credentials '{name}' are reserved for other owners: ask an administrator to add '{owner}' to "
-            "their owners, or choose another challenge",
+            f"the DNS credentials '{name}' are reserved for other owners: add '{owner}' to their owners "
+            "(needs administrator rights), or choose another challenge",
             "dns_challenge",
         )
 

@@ -80,7 +80,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
         group for group in group_overview_problems(overview) if group.condition.remedy is ConditionRemedy.DNS
     ]
     data: dict[str, Any] = {
-        "troubles": [_summarize_dns_problem(group) for group in problem_groups[:_MAX_LISTED_PROBLEMS]],
+        "troubles": [_summarize_dns_problem(group, viewer) for group in problem_groups[:_MAX_LISTED_PROBLEMS]],
         "issuers": [
             _summarize_issuer_default_challenge(solvers, config, sources, issuer, viewer)
             for issuer in sorted(config.issuers.values(), key=_name)
@@ -118,11 +118,11 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     )
 
 
-def _summarize_dns_problem(group: CertificateProblemGroup) -> dict[str, Any]:
+def _summarize_dns_problem(group: CertificateProblemGroup, viewer: Viewer) -> dict[str, Any]:
     """Return a problem, and all certificates that have it."""
     return {
         "sentence": group.condition.sentence,
-        "advice": group.condition.advice,
+        "advice": group.condition.render_advice(is_admin=viewer.admin),
         "tone": group.condition.severity,
         "next_try": group.next_try,
         "certificates": [case.id for case in group.cases],

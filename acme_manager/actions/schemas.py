@@ -118,7 +118,7 @@ class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
     reasons: list[HealthReasonResponse]
 
 
-def build_health_response(health: Health) -> HealthResponse:
+def build_health_response(health: Health, *, is_admin: bool) -> HealthResponse:
     """Convert a health result to its API response."""
     return HealthResponse(
         level=health.level,
@@ -129,7 +129,7 @@ def build_health_response(health: Health) -> HealthResponse:
             HealthReasonResponse(
                 code=reason.code,
                 message=reason.message,
-                remedy=reason.advice,
+                remedy=reason.render_advice(is_admin=is_admin),
                 outage_at=format_optional_time(reason.outage_at),
                 host=reason.host,
             )

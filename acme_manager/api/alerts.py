@@ -261,7 +261,7 @@ def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
 
 def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertResponse:
     condition = group.condition
-    explanation = explain_condition(condition, group.first.issuer)
+    explanation = explain_condition(condition, is_admin=viewer.admin)
     return AlertResponse(
         id=compute_alert_id(group),
         severity=SEVERITY_LEVELS[condition.severity],
@@ -269,7 +269,7 @@ def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: da
         detail=condition.sentence,
         cause=explanation.cause,
         error=explanation.error,
-        remedy=condition.advice,
+        remedy=explanation.advice,
         since=None,
         until=None,
         outage_at=format_optional_time(outage_at),

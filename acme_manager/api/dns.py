@@ -188,7 +188,7 @@ async def _build_setup_response(viewer: Viewer) -> Response:
         providers=[_convert_provider(provider) for provider in data["known"]],
         zones=[_convert_zone_checks(zone) for zone in data.get("zones", ())],
         record_changes=msgspec.convert(data.get("changes", ()), list[DnsRecordChangesResponse]),
-        problems=[_convert_problem(group) for group in summary.problems],
+        problems=[_convert_problem(group, is_admin=viewer.admin) for group in summary.problems],
     )
     return json_response(setup)
 
@@ -218,11 +218,11 @@ def _convert_zone_checks(zone: JsonObject) -> DnsZoneChecksResponse:
     )
 
 
-def _convert_problem(group: CertificateProblemGroup) -> DnsProblemResponse:
+def _convert_problem(group: CertificateProblemGroup, *, is_admin: bool) -> DnsProblemResponse:
     return DnsProblemResponse(
         severity=SEVERITY_LEVELS[group.condition.severity],
         detail=group.condition.sentence,
-        remedy=group.condition.advice,
+        remedy=group.condition.render_advice(is_admin=is_admin),
         next_attempt_at=format_optional_time(group.next_try),
         certificates=[build_certificate_reference(case.id) for case in group.cases],
     )

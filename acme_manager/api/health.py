@@ -61,10 +61,10 @@ async def list_health_problems() -> Response:
     query = parse_query(HealthQuery)
     pager = Pager()
     page = await pager.select_from_sorted(partial(list_visible_problems, viewer, query.level, query.kind))
-    return pager.build_response(page, map(_build_response, page.rows))
+    return pager.build_response(page, (_build_response(row, is_admin=viewer.admin) for row in page.rows))
 
 
-def _build_response(row: ProblemRow) -> HealthProblemResponse:
+def _build_response(row: ProblemRow, *, is_admin: bool) -> HealthProblemResponse:
     problem = describe_problem(row)
     return HealthProblemResponse(
         kind=problem.kind,
@@ -72,6 +72,6 @@ def _build_response(row: ProblemRow) -> HealthProblemResponse:
         title=problem.title,
         owner=problem.owner,
         page=f"/ui/{problem.page}",
-        health=build_health_response(problem.health),
+        health=build_health_response(problem.health, is_admin=is_admin),
         display_status=build_display_status(describe_health(problem.health)),
     )

@@ -110,7 +110,7 @@ async def _check_providers_for_target(
         bindings = solver.select_provider_bindings(target)
     except DnsCredentialsMissing as error:
         zone = guess_dns_zone(target)
-        remedy = f"check the spelling, or ask an administrator for DNS credentials that cover {zone}"
+        remedy = f"check the spelling, or add DNS credentials that cover {zone} (needs administrator rights)"
         return [
             PreflightResult(
                 check=DNS_01_TYPE, ok=False, detail=str(error), remedy=remedy, zone_without_credentials=zone
@@ -127,7 +127,7 @@ async def _check_providers_for_target(
 
 def _make_unusable_provider_finding(error: DnsFailed) -> PreflightResult:
     ok = None if error.cause == "unavailable" else False
-    remedy = "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
+    remedy = "fix the DNS provider's settings (needs administrator rights), or choose another dns_challenge"
     return PreflightResult(check=DNS_01_TYPE, ok=ok, detail=str(error), remedy=remedy)
 
 

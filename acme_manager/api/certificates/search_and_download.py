@@ -280,7 +280,7 @@ async def search_certificates() -> Response:
     page = await select(viewer.read_access, _build_catalogue_query(query, pager.request), pager)
     if query.format == "csv":
         return await make_certificates_csv(page.rows)
-    return pager.build_response(page, map(_build_certificate_summary, page.rows))
+    return pager.build_response(page, (_build_certificate_summary(row, is_admin=viewer.admin) for row in page.rows))
 
 
 @routes.get("/details")
@@ -312,7 +312,7 @@ async def show_certificate_details() -> Response:
     ]
     details = build_struct_from_attributes(
         CertificateDetails,
-        _build_certificate_summary(entry),
+        _build_certificate_summary(entry, is_admin=viewer.admin),
         settings=certificate,
         renewal=app_services.renewal.plans.describe_renewal(certificate),
         deployments=[
@@ -456,20 +456,20 @@ def _parse_expiry_range(after: str, before: str) -> tuple[float, float] | None:
     return first, last
 
 
-def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
+def _build_certificate_summary(entry: CatalogueEntry, *, is_admin: bool) -> CertificateSummary:
     certificate = entry.certificate
     condition = entry.condition
     names = split_comma_list(f"{certificate.domain},{certificate.san}")
     return CertificateSummary(
         **msgspec.structs.asdict(build_certificate_reference(certificate)),
         names=list(dict.fromkeys(names)),
-        health=build_health_response(entry.health),
+        health=build_health_response(entry.health, is_admin=is_admin),
         display_status=build_display_status(entry.status),
         status=condition.code,
         status_label=get_condition_label(condition.code),
         severity=SEVERITY_LEVELS[condition.severity],
         message=condition.sentence,
-        remedy=condition.advice,
+        remedy=condition.render_advice(is_admin=is_admin),
         key_type=entry.key_type,
         key_source="host" if certificate.csr else "server",
         serial=certificate.serial,

@@ -211,7 +211,7 @@ def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> Endpoint
         agent=endpoint.agent,
         certificate=endpoint.certificate,
         allow_untrusted=endpoint.allow_untrusted,
-        health=build_health_response(status.health),
+        health=build_health_response(status.health, is_admin=viewer.admin),
         display_status=build_display_status(describe_health(status.health)),
         expires_at=_format_time(state.expires_at),
         checked_at=_format_time(state.checked_at),

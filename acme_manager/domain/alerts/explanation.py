@@ -7,6 +7,7 @@ import msgspec
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.health.condition import CertificateCondition
+from acme_manager.domain.text.sentences import split_off_error
 
 ISSUER_ALERT_PREFIX = "issuer "  # followed by the name of an issuer whose health check fails
 ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
@@ -41,13 +42,11 @@ def explain_alert(alert: Alert) -> AlertExplanation:
         error, failover_prefix, fallbacks = detail.partition(FAILOVER_SENTENCE_PREFIX)
         cause = f"This issuer can't issue or renew certificates.{failover_prefix}{fallbacks}"
         return AlertExplanation(cause, error, advice)
-    return AlertExplanation(detail, "", advice)
+    cause, error = split_off_error(detail)
+    return AlertExplanation(cause, error, advice)
 
 
-def explain_condition(condition: CertificateCondition, issuer: str) -> AlertExplanation:
-    """Replace the raw error in a condition's sentence with the title of the error's runbook entry."""
-    entry = find_runbook_entry(condition.runbook_key)
-    summary, quoted_error, _ = condition.sentence.partition(f": {condition.error}")
-    if entry is None or not (condition.error and quoted_error):
-        return AlertExplanation(condition.sentence, "", condition.advice)
-    return AlertExplanation(f"{summary}. {entry.format_title(issuer)}.", condition.error, condition.advice)
+def explain_condition(condition: CertificateCondition, *, is_admin: bool) -> AlertExplanation:
+    """Split the text of a condition."""
+    cause, error = split_off_error(condition.sentence)
+    return AlertExplanation(cause, error, condition.render_advice(is_admin=is_admin))

@@ -39,12 +39,7 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     @property
     def combined_advice(self) -> str:
         """The advice for a reader who may be a user or an administrator."""
-        return f"{self.user_advice} {self.operator_advice}" if self.user_advice else self.advice
-
-    @property
-    def operator_advice(self) -> str:
-        """The advice for administrators, marked as such because it follows a text for users."""
-        return f"For administrators: {self.advice}"
+        return f"{self.user_advice} For administrators: {self.advice}" if self.user_advice else self.advice
 
     @property
     def anchor(self) -> str:

@@ -13,7 +13,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.client_validation import ClientVerdict, DefectKind
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.certificates.keys import has_purpose
-from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode
+from acme_manager.domain.endpoints.state import MISSING_CERTIFICATE_PREFIX, EndpointProblem, EndpointProblemCode
 from acme_manager.domain.health.reasons import compute_expiry_warning_time
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds, to_unix_milliseconds
 
@@ -64,8 +64,7 @@ def build_missing_certificate_problem(expected_key: str) -> EndpointProblem:
     """Return the problem of an endpoint that must serve a certificate whose ID no longer exists."""
     return EndpointProblem(
         code=EndpointProblemCode.OUTDATED,
-        reason=f"the expected certificate {expected_key} was deleted, renamed or transferred. Restore the "
-        "certificate, or edit or remove the endpoint",
+        reason=f"{MISSING_CERTIFICATE_PREFIX}{expected_key} was deleted, renamed or transferred",
     )
 
 

@@ -38,6 +38,10 @@ class EndpointEvidence(enum.Enum):
     NOT_CHECKED = enum.auto()  # an endpoint has no complete check, so the deployment is not verified
 
 
+# Starts the reason of a problem that shares the code OUTDATED, because older nodes can't read new codes.
+MISSING_CERTIFICATE_PREFIX = "the expected certificate "
+
+
 class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A problem of an endpoint. `reason` is a clause. `outage_at` and `is_outage` are as in HealthReason."""
 
@@ -47,6 +51,16 @@ class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     is_outage: bool = False
     certificate: str = ""  # the key of the managed certificate whose health the problem affects
     since: int = 0
+
+    @property
+    def lacks_expected_certificate(self) -> bool:
+        """Whether the certificate that the endpoint must serve no longer exists under its ID."""
+        return self.reason.startswith(MISSING_CERTIFICATE_PREFIX)
+
+    @property
+    def runbook_key(self) -> str:
+        """The key of the entry with the title and the advice."""
+        return "expected certificate" if self.lacks_expected_certificate else self.code.value
 
 
 class ServedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -82,8 +82,9 @@ def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem)
     return HealthReason(
         code=code,
         message=f"Endpoint {endpoint.title}: {problem.reason}.",
-        advice=get_runbook_entry(code).advice,
-        runbook_key=code,
+        label="Expected certificate missing" if problem.lacks_expected_certificate else "",
+        advice=get_runbook_entry(problem.runbook_key).advice,
+        runbook_key=problem.runbook_key,
         outage_at=None if problem.outage_at is None else datetime.fromtimestamp(problem.outage_at, UTC),
         is_outage=problem.is_outage,
         host=endpoint.address,
@@ -105,7 +106,7 @@ def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: dat
         page = build_page_url("endpoints", owner=first.owner)
     return build_runbook_alert(
         health.reasons[0].alert_key,
-        code,
+        health.reasons[0].runbook_key,
         subject,
         reason=" ".join(reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]),
         severity=health.severity,

@@ -26,6 +26,7 @@ from acme_manager.domain.health.condition import (
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import LEADER_LOG_HINT
 
@@ -69,18 +70,20 @@ def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> Certific
         return _REMOVED_CONDITION
     runbook_key = _choose_runbook_key(attempt.runbook_key, attempt.cause)
     if attempt.outcome == "failed":
-        sentence = attempt.error or LEADER_LOG_HINT
+        sentence = f"The last request failed: {LEADER_LOG_HINT}"
+        if attempt.error:
+            sentence = _describe_failure("The last request failed.", runbook_key, attempt.issuer, attempt.error)
         advice = _get_failed_request_advice(runbook_key)
     elif attempt.reason == REVOKE_AND_DELETE_REASON:
-        sentence = "the revocation was interrupted because a node stopped"
+        sentence = "The last request failed: the revocation was interrupted because a node stopped"
         advice = "Revoke and delete the certificate again."
     else:
-        sentence = "it was interrupted because a node stopped"
+        sentence = "The last request failed: it was interrupted because a node stopped"
         advice = "Request the certificate again."
     return CertificateCondition(
         code=ConditionCode.REQUEST_FAILED,
         severity=Severity.WARN,
-        sentence=f"The last request failed: {sentence}",
+        sentence=sentence,
         remedy=ConditionRemedy.DNS
         if _get_remedy_for_cause(attempt.cause) is ConditionRemedy.DNS
         else ConditionRemedy.CHANGE,
@@ -89,6 +92,15 @@ def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> Certific
         cause=attempt.cause,
         error=attempt.error,
     )
+
+
+def _describe_failure(summary: str, runbook_key: str, issuer: str, error: str) -> str:
+    """Return what has failed, then the cause in the runbook's words, and the raw error last."""
+    entry = load_runbook_entries().get(runbook_key)
+    if entry is not None:
+        cause = entry.format_title(issuer) if issuer else entry.heading or entry.title
+        summary = f"{summary} {cause}."
+    return append_error(summary, error)
 
 
 def _choose_runbook_key(specific_key: str, cause: str) -> str:
@@ -101,8 +113,8 @@ def _get_failed_request_advice(runbook_key: str) -> str:
     entry = load_runbook_entries().get(runbook_key)
     if entry is None:
         return "Try again."
-    if entry.user_advice or "try again" in entry.advice.lower():
-        return entry.combined_advice
+    if "try again" in entry.advice.lower():
+        return entry.advice
     return f"{entry.advice} Then try again."
 
 
@@ -151,14 +163,13 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     advice = _RENEW_NOW_ADVICE
     runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
     if runbook_key:
-        entry = load_runbook_entries()[runbook_key]
-        advice = f"The renewal is retried automatically. {entry.operator_advice}" if entry.user_advice else entry.advice
+        advice = load_runbook_entries()[runbook_key].advice
     summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(
         code=ConditionCode.FAILING,
         severity=_compute_blocked_renewal_severity(inputs, now),
-        sentence=f"{rate_limit_note}{summary}: {renewal.error}",
+        sentence=_describe_failure(f"{rate_limit_note}{summary}.", runbook_key, inputs.issuer, renewal.error),
         remedy=_get_remedy_for_cause(renewal.cause),
         advice=advice,
         runbook_key=runbook_key,
@@ -179,8 +190,8 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
         severity=Severity.BAD if due or inputs.disclosed else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
-        advice="Ask an administrator to add the issuer on the Issuers page, or to move its certificates to "
-        "another issuer on the Bulk operations page.",
+        advice=load_runbook_entries()["no_issuer"].advice,
+        runbook_key="no_issuer",
     )
 
 
@@ -193,7 +204,7 @@ def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCon
     return CertificateCondition(
         code=ConditionCode.UNRENEWABLE,
         severity=Severity.BAD if is_due else Severity.WARN,
-        sentence=f"The certificate can't be renewed, because {blocker.reason}.",
+        sentence=append_error("The certificate can't be renewed with the current settings.", blocker.reason),
         remedy=ConditionRemedy.ISSUER if inputs.has_acme_client and remedy is ConditionRemedy.CHANGE else remedy,
         advice=load_runbook_entries()[runbook_key].advice,
         runbook_key=runbook_key,
@@ -342,7 +353,7 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
         return None
     sentence = "The renewal window has passed, but the certificate has not been renewed."
     remedy = ConditionRemedy.RENEW
-    advice = "Renew the certificate now, and ask an administrator to check the Cluster page for a failing worker."
+    advice = "Renew the certificate now. Then look for a failing worker on the Cluster page."
     if inputs.has_acme_client:
         sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
         remedy = ConditionRemedy.HOSTS
@@ -413,15 +424,13 @@ def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> Certificat
     if not inputs.hold_reason or inputs.is_renewed_manually:
         return None
     sentence = f"Automatic renewal is on hold: {inputs.hold_reason}."
-    advice = (
-        "Wait for the bulk operation to finish. An administrator can resume or abort it on the Bulk operations page."
-    )
     return CertificateCondition(
         code=ConditionCode.HELD,
         severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
         remedy=ConditionRemedy.OPERATION,
-        advice=advice,
+        advice=load_runbook_entries()["held"].advice,
+        runbook_key="held",
     )
 
 

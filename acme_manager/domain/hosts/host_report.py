@@ -22,9 +22,10 @@ MAX_UNMANAGED_CERTIFICATES = 100
 MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
-# Part of the protocol: released agents report a removed name and a missing chain only with these words.
+# Part of the protocol: released agents report these three problems only with these words.
 REMOVED_NAME_ERROR = "the certificate no longer has that name"
 MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
+OLDER_VERSION_ERROR = "the server has an older version"
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
 _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
@@ -111,6 +112,11 @@ class InstalledCertificate:
     def build_certificate_key(self, owner: str) -> str:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
+
+    def is_server_version_refused(self, undone: Iterable[str]) -> bool:
+        """Return True if a report's `undone` says that the agent keeps this version, because the server's is older."""
+        identity = self.name or f"{self.issuer}/{self.domain}"
+        return any(f" {identity}: {OLDER_VERSION_ERROR}" in problem for problem in undone)
 
 
 @attrs.frozen(kw_only=True)

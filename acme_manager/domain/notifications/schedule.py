@@ -236,7 +236,7 @@ def list_due_notifications(
         has_lasted = key in alerts and (alerts[key].urgent or unix_now - tracked.since >= delay_seconds)
         if has_lasted and not tracked.delivered and not is_retry_delayed(state, key, unix_now):
             new_by_cause.setdefault(alerts[key].cause or key, []).append(
-                _build_alert_notification(alerts[key], tracked, base_url)
+                _build_alert_notification(alerts[key], tracked, unix_now, base_url)
             )
     sent_by_id: dict[str, list[tuple[str, TrackedAlert]]] = {}
     unresolved_ids = set[str]()
@@ -274,13 +274,15 @@ def _compute_resolve_delay(tracked: TrackedAlert, delay_seconds: float) -> float
     return max(delay_seconds, Backoff(delay_seconds, SECONDS_PER_DAY / 2).get_delay(tracked.returns))
 
 
-def _build_alert_notification(alert: Alert, tracked: TrackedAlert, base_url: str) -> Notification:
+def _build_alert_notification(alert: Alert, tracked: TrackedAlert, unix_now: float, base_url: str) -> Notification:
     since = f"Active since {format_timestamp(tracked.since)}."
     links = f"Details: {base_url}/ui/{alert.page}" if base_url else ""
     if base_url and alert.runbook_link:
         links += f"\nTroubleshooting: {base_url}/ui/{alert.runbook_link}"
     impact = ""
-    if alert.by and not tracked.worse:
+    if alert.by and alert.by.timestamp() <= unix_now:
+        impact = "An outage is in progress."  # without a time, because `by` is the present if the start is unknown
+    elif alert.by and not tracked.worse:
         impact = f"Unless this is fixed, clients will get TLS errors from {format_timestamp(alert.by.timestamp())}."
     notification_id = f"{tracked.id}-{tracked.worse:.0f}" if tracked.worse else tracked.id
     if tracked.additions:

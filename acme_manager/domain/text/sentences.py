@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+_ERROR_PREFIX = " Error: "
+
 
 def format_as_sentence(text: object) -> str:
     """Return a text with a capital first letter and final punctuation; empty text stays empty."""
@@ -17,6 +19,17 @@ def append_sentence(message: object, addition: str) -> str:
     if text.rpartition(" ")[2].startswith(("https://", "http://")):
         return f"{text} - {_capitalize(addition)}"  # a period would become part of the link
     return f"{_punctuate(text)} {_capitalize(addition)}"
+
+
+def append_error(summary: str, error: str) -> str:
+    """Return plain sentences followed by a raw error, which may contain colons and the names of settings."""
+    return f"{summary}{_ERROR_PREFIX}{error}"
+
+
+def split_off_error(text: str) -> tuple[str, str]:
+    """Return the summary and the error that `append_error` has joined. The error is empty for any other text."""
+    summary, prefix, error = text.partition(f".{_ERROR_PREFIX}")
+    return (f"{summary}.", error) if prefix else (text, "")
 
 
 def _capitalize(sentence: str) -> str:

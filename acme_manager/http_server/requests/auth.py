@@ -198,6 +198,7 @@ def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
     api_key = authenticate_api_key(sent_key)
     request.purpose = api_key.purpose
     request.actor = API_KEY_ACTOR
+    request.is_from_admin = not api_key.read_only
     if api_key.read_only and request.method not in _READ_METHODS and not is_dry_run:
         raise ReadOnlyRole
     return api_key

@@ -58,6 +58,7 @@ class ApiRequest(TrioRequest):
     received_at = 0.0  # Trio time
     owner: str = ""  # the token's username, once it is authenticated
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
+    is_from_admin: bool = False  # selects the wording of advice, and grants nothing
     purpose: str = ""  # of the caller's token or API key
     token: Token | None = None  # the caller's token, as it was when the caller was authenticated
     refused_token_id: str = ""  # the ID of an invalid token, from a bearer value or an ACME account

@@ -31,6 +31,11 @@ class HttpProblemKind(msgspec.Struct, frozen=True):
     title: str
     remedy: str = ""
     program: str = ""
+    admin_remedy: str = ""  # replaces a `remedy` that refers the reader to an administrator
+
+    def render_remedy(self, *, is_admin: bool) -> str:
+        """Return the remedy for one caller."""
+        return self.admin_remedy if is_admin and self.admin_remedy else self.remedy
 
     @property
     def explanation(self) -> str:
@@ -51,7 +56,7 @@ def _build_problem_kind_from_runbook(
 ) -> HttpProblemKind:
     """Return a problem kind whose remedy and default title come from a runbook entry."""
     entry = load_runbook_entries()[runbook_key]
-    return HttpProblemKind(status, slug, title or entry.title, entry.combined_advice, api_advice)
+    return HttpProblemKind(status, slug, title or entry.title, entry.combined_advice, api_advice, entry.advice)
 
 
 PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
@@ -181,6 +186,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "Too many requests",
         "Wait, then try again. An administrator can raise the rate limit.",
         "The limits are set by `common.rate_limit_*` in config.yml, and can be overridden for each token.",
+        admin_remedy="Wait, then try again, or raise the rate limit.",
     ),
     errors.IssuerRateLimited: _build_problem_kind_from_runbook(
         503, "issuer-rate-limited", "rate_limit", _SEE_ISSUER_PROBLEM, title="A rate limit of the CA has been reached"
@@ -207,7 +213,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         413,
         "record-too-large",
         "Storage does not accept a record of this size",
-        "Send less, for example fewer names. For administrators: the error names the storage limit. The default "
+        "Send less, for example fewer names. The error names the storage limit. The default "
         "limits of Vault and OpenBao are large enough for every request that this server accepts.",
     ),
     errors.WrongStorage: _build_problem_kind_from_runbook(
@@ -221,7 +227,8 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "order-under-way",
         "The order is still in progress",
         "The order continues in the background, and the certificate appears when the order is done. Repeating the "
-        f"request does not place a second order. {load_runbook_entries()['timeout'].operator_advice}",
+        "request does not place a second order.",
+        load_runbook_entries()["timeout"].advice,
     ),
     errors.IdentityProviderUnavailable: _build_problem_kind_from_runbook(503, "provider-unavailable", "login provider"),
     errors.NotLeader: _build_problem_kind_from_runbook(
@@ -254,6 +261,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "unavailable",
         "A service that this server depends on is unavailable",
         "Try again in a minute. If the error persists, an administrator must fix the cause.",
+        admin_remedy="Try again in a minute. If the error persists, look for an alert on the Overview page.",
     ),
     trio.TooSlowError: HttpProblemKind(
         504,
@@ -294,6 +302,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "internal-error",
         "Internal error",
         "An unexpected error occurred. An administrator can find the details in the server's log by the request ID.",
+        admin_remedy="An unexpected error occurred. Search the server's log for the request ID.",
     ),
 }
 
@@ -325,5 +334,6 @@ def get_problem_kind(error: BaseException) -> HttpProblemKind:
         cause = classify_issuance_error(error)
         runbook_key = cause.runbook_key or ("" if type(error) is errors.IssuanceFailed else cause.name)
     if runbook_key:
-        return replace(kind, remedy=load_runbook_entries()[runbook_key].combined_advice)
+        entry = load_runbook_entries()[runbook_key]
+        return replace(kind, remedy=entry.combined_advice, admin_remedy=entry.advice)
     return kind

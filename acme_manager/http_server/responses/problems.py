@@ -92,7 +92,7 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
         **_build_error_specific_fields(error, request),
     }
     if kind.remedy and not isinstance(error, HTTPException):  # the remedies for wrong URLs are meant for browsers
-        document["remedy"] = kind.remedy
+        document["remedy"] = kind.render_remedy(is_admin=request.is_from_admin)
     response = Response(encode_go_json(document) + b"\n", kind.status, content_type="application/problem+json")
     response.headers.extend(_build_error_headers(error, request))
     return response

@@ -372,6 +372,8 @@ class HostReportRegistry:
         delivered = host.report.redelivers or not installed.check  # only agents run checks
         outdated = self.is_outdated(installed, certificate)
         if outdated and not self._is_host_down_since_renewal(host, installed, certificate):
+            if installed.is_server_version_refused(host.report.undone):
+                return HostDeploymentStatus.REFUSED
             if served and served.why and delivered and (host.report.redelivers or not served.ok):
                 return HostDeploymentStatus.REFUSED
             return (

@@ -19,9 +19,10 @@ from acme_manager.domain.times import parse_timestamp
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup
-from acme_manager.services.catalogue.host_problems import MAX_REASONS_PER_ALERT, HostProblemKind, iter_host_problems
+from acme_manager.services.catalogue.host_problems import HostProblemKind, iter_host_problems
 from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM
 from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
+from acme_manager.services.catalogue.host_texts import describe_deployment_problems
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
 _UNVERIFIED_SEARCH_TERM = "not verified"
@@ -122,18 +123,6 @@ def _build_group_url(group: HostProblemGroup, search: str = "") -> str:
     return build_page_url("hosts", q=search)
 
 
-def _describe_affected_certificates(host: HostStatus) -> str:
-    """List a host's certificates with problems. Revoked versions are listed apart, because the title counts them."""
-    revoked = [deployment.title for deployment in host.problem_deployments if deployment.revoked]
-    others = [deployment.title for deployment in host.problem_deployments if not deployment.revoked]
-    if revoked and others:
-        return (
-            f"Revoked: {format_truncated_name_list(revoked)}. "
-            f"Not revoked, but outdated or not served: {format_truncated_name_list(others)}."
-        )
-    return f"Affected: {format_truncated_name_list(revoked or others)}."
-
-
 def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
     """Return a time for `Alert.worse` if the host's earlier version is revoked, untrusted, leaked or expired.
 
@@ -147,36 +136,14 @@ def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
 def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
     first = group.hosts[0]
     is_single_host = group.count == 1
-    old_count = sum(certificate.display_state.is_outdated for certificate in first.problem_deployments)
-    revoked_count = sum(certificate.revoked for certificate in first.problem_deployments)
-    untrusted_count = sum(certificate.untrusted for certificate in first.problem_deployments)
-    leaked_count = sum(certificate.has_leaked_key for certificate in first.problem_deployments)
-    if revoked_count:
-        verb = "serves" if is_single_host else "serve"
-        subject = "a revoked certificate" if revoked_count == 1 else f"{revoked_count} revoked certificates"
-    elif untrusted_count:
-        verb = "serves" if is_single_host else "serve"
-        subject = "an untrusted certificate" if untrusted_count == 1 else f"{untrusted_count} untrusted certificates"
-    elif leaked_count:
-        verb = "uses" if is_single_host else "use"
-        subject = "a compromised key" if leaked_count == 1 else f"{leaked_count} compromised keys"
-    elif old_count:
-        verb = "serves" if is_single_host else "serve"
-        subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"
-    else:
-        verb = "does not serve" if is_single_host else "do not serve"
-        problem_count = len(first.problem_deployments)
-        subject = "a certificate" if problem_count == 1 else f"{problem_count} certificates"
+    title, detail = describe_deployment_problems(group.hosts, group.count)
     deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
-    probes = (certificate.installed.served for certificate in deployments)
-    reasons = list(dict.fromkeys(served.why.rstrip(".") for served in probes if served is not None and served.why))
-    reported = f"The agent reports: {'; '.join(reasons[:MAX_REASONS_PER_ALERT])}. " if reasons else ""
     advice = get_deployment_advice({certificate.use for certificate in first.problem_deployments})
     return Alert(
         key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
         severity=worst_severity(certificate.severity for certificate in deployments),
-        title=f"{_format_names(group)} {verb} {subject}",
-        detail=f"{_describe_affected_certificates(first)} {reported}{advice}",
+        title=title,
+        detail=f"{detail} {advice}",
         by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
         worse=max(filter(None, map(_get_escalation_time, deployments)), default=None),
         page=_build_group_url(group, first.problem_deployments[0].title),

@@ -214,8 +214,9 @@ class PreflightChecker:
     ) -> list[NamedCheck]:
         """Return the checks of the CA and its validation. `may_probe` must be false for unauthorized names."""
         probe = self.probe_http01 if may_probe else None
+        is_admin = request.caller.token_hash == INTERNAL_TOKEN_HASH
         return [
-            ("issuer", partial(check_issuer_available, issuer)),
+            ("issuer", partial(check_issuer_available, issuer, is_admin=is_admin)),
             ("names", partial(check_redundant_names, request, issuer)),
             ("profile", partial(check_profile, request, issuer)),
             ("key", partial(check_csr_accepted_by_ca, request, issuer)),

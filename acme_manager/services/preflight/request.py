@@ -219,17 +219,18 @@ class IssuerMetadataCache:
         return outcome
 
 
-async def check_issuer_available(issuer: IssuerMetadataCache) -> list[PreflightResult]:
+async def check_issuer_available(issuer: IssuerMetadataCache, *, is_admin: bool) -> list[PreflightResult]:
     """Check that the CA is available and our account there is active."""
     outcome = await issuer.get_metadata_or_error()
     if isinstance(outcome, AcmeManagerError):
-        remedy = get_runbook_entry(PRIVATE_CA).combined_advice if isinstance(outcome, PrivateCaFault) else ""
+        remedy = ""
+        if isinstance(outcome, PrivateCaFault):
+            entry = get_runbook_entry(PRIVATE_CA)
+            remedy = entry.advice if is_admin else entry.combined_advice
         return [PreflightResult(check="issuer", ok=False, detail=str(outcome), remedy=remedy)]
     if not outcome.account:
-        remedy = (
-            "use another issuer, or ask an administrator to remove 'unregister: true' from this issuer "
-            f"{IN_CONFIG_FILE_HINT}"
-        )
+        action = "remove" if is_admin else "ask an administrator to remove"
+        remedy = f"use another issuer, or {action} 'unregister: true' from this issuer {IN_CONFIG_FILE_HINT}"
         return [
             PreflightResult(check="issuer", ok=False, detail="this issuer's ACME account is deactivated", remedy=remedy)
         ]

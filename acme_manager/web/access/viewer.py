@@ -46,6 +46,7 @@ async def _set_current_viewer(viewer: Viewer) -> None:
     await current_services().certificates.actions.prepare_name_index(viewer.read_access)
     request = current_request()
     request.owner = viewer.owner
+    request.is_from_admin = viewer.admin
     if not viewer.public:
         request.actor = viewer.actor
         request.purpose = viewer.purpose

@@ -191,7 +191,7 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
     else:
         actions = list(_list_group_actions(viewer, group, link))
     remedy = group.condition.remedy
-    explanation = explain_condition(group.condition, group.first.issuer)
+    explanation = explain_condition(group.condition, is_admin=viewer.admin)
     credentials_fix = find_credentials_fix(viewer, group.first.about, group.condition)
     # Until the issuer or the credentials work again, a retry fails.
     if needs_another_issuer(group.condition, group.issuer):

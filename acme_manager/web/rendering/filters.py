@@ -33,6 +33,7 @@ from acme_manager.domain.health.status_labels import CONDITION_BADGES, get_condi
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.text.sentences import append_error, split_off_error
 from acme_manager.domain.times import (
     format_approximate_duration,
     format_rfc3339,
@@ -209,6 +210,8 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "status": describe_health,
     "span": format_approximate_duration,
     "size": format_byte_size,
+    "append_error": append_error,
+    "split_off_error": split_off_error,
     "capital": capitalize_sentence,
     "fingerprint": format_fingerprint,
     "title_of": format_certificate_title,

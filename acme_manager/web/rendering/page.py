@@ -183,7 +183,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
     kind = get_problem_kind(error)
     title = kind.title
-    remedy = kind.remedy
+    remedy = kind.render_remedy(is_admin=current_request().is_from_admin)
     if isinstance(error, StillStarting):
         title = "This server is starting"
         remedy = "Try again in a few seconds."

@@ -53,6 +53,7 @@ UNTESTED = {
     "login": "the tests of single sign-on cover it",
     "login provider": "the tests of single sign-on cover it",
     "offboarding": "tests/unit/access/test_offboarding.py follows the advice",
+    **dict.fromkeys(("no_issuer", "held"), "the tests of issuers and of bulk operations cover it"),
     "manual renewal": "tests/unit/services/imports/test_reminders.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
 }

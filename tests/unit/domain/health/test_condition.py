@@ -34,6 +34,7 @@ EARLY = ISSUED + 30 * DAY
 DUE = PLAN.due
 WINDOW_END = PLAN.end
 DNS = RenewalState(failures=2, error="no such name", cause="dns", cure="time", retry_at=WINDOW_END)
+DNS_TEXT = "A DNS record could not be created, removed or looked up. Error: no such name"
 WAITS = RenewalState(waits_for="50 certificates per 7d")
 DEPLOYED_HOSTS = {HostDeploymentStatus.CURRENT: ("web-1",)}
 HEALTHY = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le", hosts=DEPLOYED_HOSTS)
@@ -290,11 +291,11 @@ def test_most_urgent_condition_wins(
         ),
         ({"attempt": attempt("running", EARLY)}, EARLY, "An order is in progress (requested)."),
         ({"attempt": attempt("running", EARLY, reason="renewal")}, EARLY, "An order is in progress (renewal)."),
-        ({"renewal": DNS}, DUE, "The renewal is failing: no such name"),
+        ({"renewal": DNS}, DUE, f"The renewal is failing. {DNS_TEXT}"),
         (
             {"renewal": replace(DNS, failures=0, waits_for="1 per 7d")},
             DUE,
-            "The renewal is waiting for a CA rate limit: 1 per 7d. The renewal could not be attempted: no such name",
+            f"The renewal is waiting for a CA rate limit: 1 per 7d. The renewal could not be attempted. {DNS_TEXT}",
         ),
     ],
 )
@@ -321,13 +322,13 @@ def test_failing_renewal_has_advice_and_retry_time() -> None:
     runbook = load_runbook_entries()
     assert condition.advice == runbook["dns"].advice
     account = evaluate_condition(replace(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
-    assert account.advice == f"The renewal is retried automatically. {runbook['account'].operator_advice}"
+    assert account.advice == runbook["account"].advice
     assert (condition.cause, condition.cure, condition.failures, condition.next_try) == ("dns", "time", 2, WINDOW_END)
 
 
 def test_expired_condition_states_expiry_then_cause() -> None:
     for changes, remedy, sentence in (
-        ({"renewal": DNS}, ConditionRemedy.DNS, "The certificate has expired. The renewal is failing: no such name"),
+        ({"renewal": DNS}, ConditionRemedy.DNS, f"The certificate has expired. The renewal is failing. {DNS_TEXT}"),
         (
             {"blocker": MISSING_ISSUER},
             ConditionRemedy.ISSUER,
@@ -369,7 +370,10 @@ def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> N
     failed = attempt("failed", EARLY, error="the CA refuses it")
     condition = evaluate_failed_request(failed, EARLY + DAY)
     assert condition is not None
-    assert (condition.sentence, condition.error) == ("The last request failed: the CA refuses it", "the CA refuses it")
+    assert (condition.sentence, condition.error) == (
+        "The last request failed. Error: the CA refuses it",
+        "the CA refuses it",
+    )
     assert evaluate_failed_request(failed, EARLY + FAILED_REQUEST_RETENTION) is None
     assert evaluate_condition(replace(HEALTHY, attempt=failed), EARLY).until == EARLY + FAILED_REQUEST_RETENTION
     cut_off = evaluate_failed_request(attempt("running", EARLY), EARLY + DAY)
@@ -383,9 +387,8 @@ def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> N
 @pytest.mark.parametrize(
     ("cause", "advice"),
     [
-        ("ca_unavailable", load_runbook_entries()["ca_unavailable"].combined_advice),
+        ("ca_unavailable", f"{load_runbook_entries()['ca_unavailable'].advice} Then try again."),
         ("caa", f"{load_runbook_entries()['caa'].advice} Then try again."),
-        ("internal", load_runbook_entries()["internal"].combined_advice),
         ("wrong_certificate", load_runbook_entries()["wrong_certificate"].advice),
         ("from a later release", "Try again."),
     ],

@@ -154,6 +154,17 @@ def test_notification_links_to_the_troubleshooting_entry():
     assert f"\nTroubleshooting: {link}\n" in notification.text
 
 
+@pytest.mark.parametrize("age_seconds", [0, 240])
+@pytest.mark.parametrize("has_escalated", [False, True])
+def test_outage_that_has_begun_is_not_predicted(age_seconds: int, has_escalated: bool) -> None:
+    began = datetime.fromtimestamp(START - age_seconds, UTC)
+    alerts = {"issuer le": make_alert(by=began, worse=began if has_escalated else None)}
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    (notification,) = list_due_notifications(state, alerts, START, 0.0)
+    assert "An outage is in progress." in notification.text
+    assert "will" not in notification.text
+
+
 def test_notification_has_cause_start_time_deadline_and_link() -> None:
     alerts = {"issuer le": make_alert(page="issuers", by=datetime(2026, 11, 28, 14, tzinfo=UTC))}
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)

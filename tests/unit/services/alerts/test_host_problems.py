@@ -52,9 +52,9 @@ async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Catalogue
     assert (lb.title, lb.key) == ("lb-1 serves 3 old certificates", "host alice/lb-1")
     assert lb.page == "host?owner=alice&host=lb-1"
     assert lb.detail.startswith(
-        "Affected: a.example, b.example, c.example. Reload the service that uses the certificate"
+        "This affects a.example, b.example, c.example. Reload the service that uses the certificate"
     )
-    assert db.title == "db-1 does not serve a certificate"
+    assert db.title == "db-1 does not serve the certificate c.example"
     assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
     assert {alert.severity for alert in (lb, db, web)} == {Severity.WARN}
     assert (
@@ -113,12 +113,26 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
         HostDeploymentStatus.UNSEEN,
     ]
     failed, blind = compute_host_alerts([fw])
-    assert "The agent reports: the import was refused. Fix the deployment error" in failed.detail
+    assert "Error: the import was refused. Fix the deployment error" in failed.detail
     assert (condition.severity, condition.advice in failed.detail) == (Severity.WARN, True)
     assert blind.title == get_runbook_entry("unseen").format_title("fw")
     # Bulk operations wait a day for these.
     behind = {certificate.domain: shelf.reports.has_unconfirmed_deployment(certificate) for certificate in CERTIFICATES}
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
+
+
+@pytest.mark.parametrize("kind", ["certificate", "imported certificate than this host"])  # the second is from 0.2.0
+async def test_version_that_an_agent_refuses_is_not_called_deploying(shelf: CatalogueSetup, kind: str) -> None:
+    shelf.keep(certificate("a.example", age=0), certificate("b.example", age=0))
+    installed = [has(name, "another", ServedCertificateProbe(ok=True)) for name in ("a.example", "b.example")]
+    refusal = f"fetch le/a.example: the server has an older version of the {kind}, for example after a restore"
+    shelf.reports.accept_report("alice", AgentHostReport(host="web", certificates=tuple(installed), undone=(refusal,)))
+    with shelf.catalogue.watch_state():
+        (host,) = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
+        refused, pending = [(await shelf.catalogue.get_entry(record.id)).condition for record in CERTIFICATES[:2]]
+    assert (refused.severity, refused.runbook_key) == (Severity.WARN, "refused")
+    assert "being deployed" in pending.sentence
+    assert compute_host_alerts([host])[0].title == "web has not installed the certificate a.example"
 
 
 async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: CatalogueSetup) -> None:
@@ -129,7 +143,7 @@ async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: Cat
     with shelf.catalogue.watch_state():
         (alert,) = compute_host_alerts(await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES))
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
-    assert alert.title == "fw does not serve a certificate"
+    assert alert.title == "fw does not serve the certificate a.example"
     assert get_runbook_entry("refused").advice in alert.detail
     assert condition.sentence == "The certificate is not served by fw."
 
@@ -187,10 +201,7 @@ async def test_the_page_of_a_certificate_gives_the_same_advice(
     with shelf.catalogue.watch_state():
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert condition.advice.startswith(advice)
-    assert (
-        alert.detail
-        == f"Affected: a.example. {f'The agent reports: {served.why}. ' if served.why else ''}{condition.advice}"
-    )
+    assert alert.detail == f"This affects a.example. {f'Error: {served.why}. ' if served.why else ''}{condition.advice}"
 
 
 async def test_all_offline_hosts_share_one_alert(shelf: CatalogueSetup) -> None:

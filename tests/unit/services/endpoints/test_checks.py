@@ -13,6 +13,7 @@ import trio
 
 from acme_manager.config.model import Flags
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
@@ -234,6 +235,9 @@ async def test_endpoint_is_at_risk_without_its_expected_certificate() -> None:
         await monitor.add(certificate="alice/shop")
         await monitor.send("DELETE", "certificate/shop", status=204, headers=token)
         assert await monitor.run_checks() == ("at_risk", ["endpoint_outdated"])
+        (alert,) = await monitor.send("GET", "alerts", headers=token)
+        entry = get_runbook_entry("expected certificate")
+        assert (alert["title"], alert["remedy"]) == (entry.format_title(f"{SHOP}:443"), entry.alert_advice)
         await monitor.add(status=200)
         assert await monitor.run_checks(hours=2) == HEALTHY
 

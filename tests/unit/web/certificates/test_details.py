@@ -117,7 +117,7 @@ async def test_attempts_show_steps_dns_records_and_ca_error() -> None:
         ):
             assert words in text
         note = page.id("certificate-page").all(class_="note")[0]
-        assert (note.one("strong").text, note.all("p")[0].text) == ("The last request failed", "it was not seen")
+        assert (note.one("strong").text, note.all("p")[0].text) == ("The last request failed.", "it was not seen")
 
 
 async def test_each_step_of_an_order_shows_its_own_duration() -> None:
@@ -184,7 +184,7 @@ async def test_flash_message_is_replaced_by_the_result() -> None:
         record_attempts(api, CERTIFICATE.id.key, attempt("failed", "ordered", error="no such zone"))
         page = await admin.get(address)
         assert page.id("flash").text == ""
-        assert "Failed again no such zone" in page.said
+        assert "The renewal failed again. no such zone" in page.said
 
 
 async def test_failed_request_is_retried_with_all_parameters() -> None:

@@ -33,7 +33,7 @@ from acme_manager.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.cluster.forecasts import issued
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
@@ -86,7 +86,7 @@ async def test_every_request_failure_shows_remedy_until_request_succeeds() -> No
                 explained = await api.client.get((await response.get_json())["type"])
                 (alerts,) = (await admin.json()).json["wrong"]
                 assert alerts["condition"]["cause"] == cause
-                assert alerts["condition"]["advice"].startswith(runbook_entry.user_advice or runbook_entry.advice)
+                assert alerts["condition"]["advice"].startswith(runbook_entry.advice)
                 if cause in {"hook", "response", "storage", "ca_unavailable", "private_ca"}:
                     assert runbook_entry.combined_advice in await explained.get_data(as_text=True)
                 broken.clear()  # the user has applied the remedy
@@ -137,6 +137,23 @@ async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
                 assert group["condition"]["cause"] == cause
                 assert get_runbook_entry(key).advice in group["condition"]["advice"]
                 assert (await admin.get()).root.one("a", href=build_runbook_link(key)).text == "Troubleshooting"
+
+
+async def test_error_response_and_alert_have_the_advice_for_their_reader():
+    async def before(_step):
+        raise CAUSES["private_ca"]
+
+    entry = get_runbook_entry("private_ca")
+    request = {"issuer": "test", "domain": "a.example"}
+    async with open_api(before=before) as api:
+        for headers, in_error, in_alert in (
+            (api.token(), entry.combined_advice, entry.user_advice),
+            (ADMIN, entry.advice, f"{entry.advice} Then try again."),
+        ):
+            response = await api.client.post("/api/v1/certificate?owner=alice", json=request, headers=headers)
+            assert (await response.get_json())["remedy"] == in_error
+            alerts = await (await api.client.get("/api/v1/alerts", headers=headers)).get_json()
+            assert [alert["remedy"] for alert in alerts if alert["certificates"]] == [in_alert]
 
 
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():

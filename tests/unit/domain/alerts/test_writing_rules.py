@@ -1,0 +1,84 @@
+"""The writing rules for problems, applied to every runbook entry and to the text of every condition."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.explanation import explain_condition
+from acme_manager.domain.alerts.runbook import load_runbook_entries, render_advice
+from acme_manager.domain.health.condition import (
+    BlockingSetting,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+    IssuanceAttempt,
+    SettingsBlocker,
+)
+from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
+from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
+
+SETTING_NAME = re.compile(r"`|\w_\w|(?<!\S)--?[a-z]")
+REFERRAL = re.compile(r"\b(an|your) administrator|for administrators", re.IGNORECASE)
+SERVER_ACCESS = re.compile(r"config\.yml|journalctl|systemctl|acme-manager-server")
+RAW_ERROR = "new order: POST: refused. Error: check ca_dir_url"
+DAY = timedelta(days=1)
+ISSUED = datetime(2026, 9, 1, tzinfo=UTC)
+VALIDITY = ValidityPeriod(ISSUED, ISSUED + 90 * DAY)
+PLAN = RenewalPlan(due=ISSUED + 65 * DAY, code="window", reason="", start=ISSUED + 60 * DAY, end=ISSUED + 70 * DAY)
+
+
+def iter_inputs() -> Iterator[ConditionInputs]:
+    base = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le")
+    yield base
+    yield replace(base, validity=None, plan=None)
+    yield replace(base, hold_reason="operation 7 revokes it")
+    yield replace(base, renewal=RenewalState(waits_for="50 certificates per 7d"))
+    yield replace(base, renewal=RenewalState(defect="its CA has expired"))
+    yield replace(base, attempt=IssuanceAttempt(outcome="running", began=ISSUED))
+    for flag in ("revoked", "disclosed", "has_revoked_serial", "is_renewed_manually", "has_acme_client"):
+        yield replace(base, **{flag: True})
+    for setting in BlockingSetting:
+        yield replace(base, blocker=SettingsBlocker(setting, RAW_ERROR))
+    for status in HostDeploymentStatus:
+        yield replace(base, hosts={status: ("web",)})
+    for cause in (*load_runbook_entries(), "from a later release"):
+        yield replace(base, renewal=RenewalState(failures=1, error=RAW_ERROR, cause=cause))
+        yield replace(base, attempt=IssuanceAttempt(outcome="failed", began=ISSUED, error=RAW_ERROR, cause=cause))
+
+
+@pytest.fixture(scope="module")
+def conditions() -> list[CertificateCondition]:
+    times = (ISSUED, ISSUED + DAY, PLAN.due, PLAN.end, VALIDITY.end)
+    results = [evaluate_condition(inputs, now) for inputs in iter_inputs() for now in times]
+    results.append(evaluate_failed_request(IssuanceAttempt(outcome="removed", began=ISSUED), ISSUED))
+    assert {condition.code for condition in results} == set(ConditionCode)
+    return results
+
+
+def test_titles_and_summaries_have_no_setting_names_or_chains_of_colons(conditions):
+    texts = {entry.title for entry in load_runbook_entries().values()}
+    texts |= {explain_condition(condition, is_admin=True).cause for condition in conditions}
+    assert [text for text in texts if SETTING_NAME.search(text) or text.count(": ") > 1] == []
+
+
+def test_raw_error_is_kept_whole_in_the_details(conditions):
+    errors = {explain_condition(condition, is_admin=True).error for condition in conditions if condition.error}
+    assert errors == {RAW_ERROR}
+
+
+def test_administrator_is_never_referred_to_an_administrator(conditions):
+    texts = {render_advice(key, is_admin=True) for key in load_runbook_entries()}
+    texts |= {condition.render_advice(is_admin=True) for condition in conditions}
+    texts |= {kind.render_remedy(is_admin=True) for kind in ALL_PROBLEM_KINDS if kind.status not in {401, 403}}
+    assert list(filter(REFERRAL.search, texts)) == []
+
+
+def test_advice_for_users_needs_no_access_to_the_server():
+    assert [key for key, entry in load_runbook_entries().items() if SERVER_ACCESS.search(entry.user_advice)] == []
