@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
+import dataclasses
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -18,49 +18,48 @@ from acme_manager.domain.alerts.alert import Alert, AlertCount
 from acme_manager.domain.alerts.explanation import get_failing_issuer, is_caused_by_issuer
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import (
     CertificateCondition,
     ConditionCode,
     ConditionRemedy,
 )
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
-from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.alerts.alerts import AlertSnapshot
-from acme_manager.services.alerts.audience import AlertAudience
+from acme_manager.services.alerts.alerts import compute_problem_list
+from acme_manager.services.alerts.certificate_alerts import get_certificate_group
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     CertificateProblemGroup,
-    group_overview_problems,
     worst_severity,
 )
+from acme_manager.services.alerts.host_alerts import limit_host_alerts
+from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.views import CatalogueQuery, DashboardOverview
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
-_ID_BYTES = 6
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_ALERTS_FOR_FRESH_COUNT = 20
 _MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
 
-VisibleAlert = Alert | CertificateProblemGroup
-
 
 class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
-    """All that needs a viewer's attention: `alerts`, and `groups` of certificates that fail for the same reason."""
+    """All that needs a viewer's attention. `problems` also has the causes that the viewer may not see."""
 
-    alerts: Sequence[Alert]
-    groups: Sequence[CertificateProblemGroup]
+    alerts: Sequence[ActiveAlert]
+    problems: ProblemList
     forecast: OutageForecast
     health: HealthTotals
     budgets: Mapping[str, IssuerBudget]
@@ -68,11 +67,12 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_ok(self) -> bool:
         """Whether there is neither an alert nor an outage."""
-        return not (self.alerts or self.groups or self.health.count(HealthLevel.OUTAGE))
+        return not (self.alerts or self.health.count(HealthLevel.OUTAGE))
 
-    def list_all(self) -> list[VisibleAlert]:
-        """Return the alerts and the groups."""
-        return [*self.alerts, *self.groups]
+    def list_certificate_groups(self) -> list[CertificateProblemGroup]:
+        """Return the groups of certificates that fail for the same reason, with or without a known cause."""
+        groups = (get_certificate_group(part.roots) for alert in self.alerts for part in (alert, *alert.consequences))
+        return sorted(filter(None, groups), key=lambda group: group.condition.urgency)
 
 
 class FirstPredictedOutage:
@@ -111,19 +111,17 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
         viewer.read_access, is_public=viewer.public
     )
     health = await count_visible_health(viewer)
-    alerts = await app_services.alerts.collector.collect(AlertSnapshot(overview, forecast), _build_audience(viewer))
-    alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
-    groups = [
-        group
-        for group in group_overview_problems(overview)
-        if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
-    ]
-    return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, health=health, budgets=budgets)
+    state = NodeState(
+        sources=app_services.alerts.collector, scope=viewer.read_access, overview=overview, forecast=forecast
+    )
+    problems = await compute_problem_list(state)
+    alerts = limit_host_alerts(await problems.build_alerts(_build_reader(viewer)))
+    return VisibleAlerts(alerts=alerts, problems=problems, forecast=forecast, health=health, budgets=budgets)
 
 
 def remember_alert_count(viewer: Viewer, visible: VisibleAlerts) -> AlertCount:
     """Count the alerts, and keep the result for `count_visible_alerts`."""
-    count = AlertCount(len(visible.list_all()), compute_overall_severity(visible))
+    count = AlertCount(len(visible.alerts), compute_overall_severity(visible))
     current_services().alerts.recent_counts.put(_build_count_key(viewer), count)
     return count
 
@@ -154,9 +152,9 @@ async def collect_all_visible_alerts(viewer: Viewer) -> VisibleAlerts:
     return await collect_visible_alerts(viewer, await build_overview_for_grouping(viewer))
 
 
-async def find_visible_alert(visible: VisibleAlerts, alert_id: str) -> VisibleAlert:
+async def find_visible_alert(visible: VisibleAlerts, alert_id: str) -> ActiveAlert:
     """Return the alert with an ID. Raises NotFound."""
-    async for alert in CooperativeIterator(visible.list_all()):
+    async for alert in CooperativeIterator(visible.alerts):
         if compute_alert_id(alert) == alert_id:
             return alert
     raise NotFound(
@@ -164,25 +162,17 @@ async def find_visible_alert(visible: VisibleAlerts, alert_id: str) -> VisibleAl
     )
 
 
-def compute_alert_id(alert: VisibleAlert) -> str:
+def compute_alert_id(alert: ActiveAlert) -> str:
     """Return an ID that stays the same for as long as the alert has the same cause."""
-    parts = (alert.key,) if isinstance(alert, Alert) else ("certificates", *alert.first.cause)
-    return hashlib.blake2b("\0".join(parts).encode(errors="replace"), digest_size=_ID_BYTES).hexdigest()
+    return compute_subject_digest(alert.summary.key)
 
 
-def format_alert_title(alert: VisibleAlert) -> str:
-    """Return the title of an alert, or the condition and the first names of a group."""
-    if isinstance(alert, Alert):
-        return alert.title
-    names = format_truncated_name_list(case.title for case in alert.cases)
-    return f"{get_condition_label(alert.condition.code)}: {names}"
-
-
-def _build_audience(viewer: Viewer) -> AlertAudience:
+def _build_reader(viewer: Viewer) -> Reader:
     own_token_id = viewer.token.id if viewer.token else ""
-    return AlertAudience(
+    return Reader(
         owner_filter=None if viewer.sees_all else viewer.can_see_owner,
         access=viewer.read_access,
+        is_admin=viewer.admin,
         is_public=viewer.public,
         only_token_id=None if viewer.sees_all or viewer.is_team_member else own_token_id,
         participant=None if viewer.public else to_approval_participant(viewer),
@@ -198,14 +188,19 @@ async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage |
             break
     if outage is None:
         return None
-    cause = await current_services().alerts.forecasts.explain_outage(outage, visible.alerts)
+    summaries = (
+        part.summary
+        for alert in visible.alerts
+        for part in (alert, *alert.consequences[:MAX_LISTED_CONSEQUENCES])
+        if not is_about_certificates(part)
+    )
+    cause = await current_services().alerts.forecasts.explain_outage(outage, summaries)
     return FirstPredictedOutage(visible.forecast, outage, cause)
 
 
 def compute_overall_severity(visible: VisibleAlerts) -> Severity:
     """Return the worst severity of the health and the alerts. It is GOOD only if all deployments are verified."""
     severities = [visible.health.level.severity, *(alert.severity for alert in visible.alerts)]
-    severities += [group.condition.severity for group in visible.groups]
     forecast = visible.forecast
     if forecast.first is not None:
         severities.append(forecast.rate_outage_time(forecast.first.at))
@@ -236,23 +231,28 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificatePro
     return sum(await map_concurrently(dismiss_case, allowed))
 
 
-def rank_alert_urgency(alert: VisibleAlert, forecast: OutageForecast) -> tuple[bool, float, int]:
+def rank_alert_urgency(alert: ActiveAlert, forecast: OutageForecast) -> tuple[bool, float, int]:
     """Return the sort key of an alert: confirmed outages first, then the earliest outage, then the worst severity."""
-    if isinstance(alert, Alert):
-        outage_at = alert.by
-        severity = alert.severity
-    else:
-        outage_at = find_group_outage_time(alert, forecast)
-        severity = alert.condition.severity
-    return not is_outage_confirmed(alert, forecast), outage_at.timestamp() if outage_at else NEVER, severity.rank
+    outage_time = alert.outage_at.timestamp() if alert.outage_at else NEVER
+    return not is_outage_confirmed(alert, forecast), outage_time, alert.severity.rank
 
 
-def is_outage_confirmed(alert: VisibleAlert, forecast: OutageForecast) -> bool:
+def is_outage_confirmed(alert: ActiveAlert, forecast: OutageForecast) -> bool:
     """Return True if an outage has begun, and a host or a probe reports that the certificate is in use."""
-    if not isinstance(alert, Alert):
-        return any(_is_outage_of_deployed_certificate(case.id.key, forecast) for case in alert.cases)
-    is_observed = alert.worse is not None or alert.runbook_key == HostDeploymentStatus.NOT_SERVED
-    return is_observed and alert.by is not None and alert.by <= datetime.fromtimestamp(forecast.at, UTC)
+    if alert.outage_at is None or alert.outage_at.timestamp() > forecast.at:
+        return False
+    if alert.consequences:
+        parts = (dataclasses.replace(alert, consequences=()), *alert.consequences)
+        return any(is_outage_confirmed(part, forecast) for part in parts)
+    group = get_certificate_group(alert.roots)
+    if group is not None:
+        return any(_is_outage_of_deployed_certificate(case.id.key, forecast) for case in group.cases)
+    return alert.summary.worse is not None or alert.summary.runbook_key == HostDeploymentStatus.NOT_SERVED
+
+
+def is_about_certificates(alert: ActiveAlert) -> bool:
+    """Return True if the roots of an alert are failing certificates or requests."""
+    return isinstance(alert.roots[0].facts, CertificateProblem)
 
 
 def _is_outage_of_deployed_certificate(key: str, forecast: OutageForecast) -> bool:
@@ -273,17 +273,18 @@ def find_certificate_to_restore(viewer: Viewer, alert: Alert) -> CertificateId |
     return certificate_id if is_covered and viewer.has_scope(Scope.DELETE, certificate_id.owner) else None
 
 
-async def find_issuer_to_leave(viewer: Viewer, alert: VisibleAlert) -> str:
+async def find_issuer_to_leave(viewer: Viewer, alert: ActiveAlert) -> str:
     """Return the failing issuer, if the viewer can fix an alert by moving certificates to another issuer."""
-    if isinstance(alert, Alert):
-        issuer = get_failing_issuer(alert)
-    elif alert.certificate_cases and needs_another_issuer(alert.condition, alert.issuer):
-        issuer = alert.issuer
+    group = get_certificate_group(alert.roots)
+    if group is None:
+        issuer = get_failing_issuer(alert.summary)
+    elif group.certificate_cases and needs_another_issuer(group.condition, group.issuer):
+        issuer = group.issuer
     else:
         return ""
     if not issuer or not can_move_from_issuer(viewer, issuer):
         return ""
-    if isinstance(alert, Alert) and not await _has_certificates(issuer):
+    if group is None and not await _has_certificates(issuer):
         return ""
     return issuer
 
@@ -305,18 +306,6 @@ def needs_another_issuer(condition: CertificateCondition, issuer: str) -> bool:
 def can_move_from_issuer(viewer: Viewer, issuer: str) -> bool:
     """Return True if the viewer may move certificates, and there is another issuer."""
     return viewer.admin and any(name != issuer for name in current_services().settings.issuers)
-
-
-def find_group_outage_time(group: CertificateProblemGroup, forecast: OutageForecast) -> datetime | None:
-    """Return when the first certificate of a group causes an outage, if one is predicted."""
-    return forecast.find_first_outage_time((), (case.id.key for case in group.cases))
-
-
-def build_group_page_url(group: CertificateProblemGroup) -> str:
-    """Return the page of a group's certificate, or the filtered list if the group has several."""
-    if len(group.certificate_cases) > 1:
-        return build_page_url("certificates", condition=list(group.counts_by_code), issuer=group.issuer, q=group.zone)
-    return build_certificate_page_url(group.first.id)
 
 
 def can_be_fixed_by_renewal(case: CertificateProblem) -> bool:

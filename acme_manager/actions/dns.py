@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.alerts import collect_visible_alerts
 from acme_manager.actions.issuers import make_issuer_filter
 from acme_manager.config.model import AUTO, Config, DnsCredentials, IssuerConfig
 from acme_manager.config.plugins import DNS
@@ -26,7 +27,7 @@ from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.alerts.grouping import CertificateProblemGroup, group_overview_problems
+from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.services.health.checks import PluginStatus
 
 _MAX_LISTED_PROBLEMS = 8
@@ -76,8 +77,9 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     credential_sets = sorted(config.dns_credentials.values(), key=_name)
     is_usable_issuer = make_issuer_filter(viewer.token)
     overview = await app_services.catalogue.certificates.build_overview(viewer.read_access)
+    visible = await collect_visible_alerts(viewer, overview)
     problem_groups = [
-        group for group in group_overview_problems(overview) if group.condition.remedy is ConditionRemedy.DNS
+        group for group in visible.list_certificate_groups() if group.condition.remedy is ConditionRemedy.DNS
     ]
     data: dict[str, Any] = {
         "troubles": [_summarize_dns_problem(group, viewer) for group in problem_groups[:_MAX_LISTED_PROBLEMS]],

@@ -10,16 +10,13 @@ import msgspec
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
-    VisibleAlert,
     VisibleAlerts,
     collect_all_visible_alerts,
     compute_alert_id,
     find_visible_alert,
-    format_alert_title,
 )
 from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.silence import (
     AlertExtent,
     AlertSubject,
@@ -27,20 +24,21 @@ from acme_manager.domain.alerts.silence import (
     find_covering_silence,
     parse_silence_duration,
     parse_silence_reason,
+    record_levels,
 )
+from acme_manager.domain.problems.active_alert import ActiveAlert
+from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339, format_utc_time
 from acme_manager.errors import AdministratorsOnly, Conflict, MissingScope, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.alerts.subjects import (
-    SubjectIndex,
-    can_be_silenced,
-    index_viewer_subjects,
-    list_certificate_subjects,
-)
+from acme_manager.services.alerts.host_alerts import OMITTED_HOSTS_ALERT_KEY
+from acme_manager.services.alerts.system import NO_LEADER_ALERT_KEY
 from acme_manager.util.concurrency import CooperativeIterator
 
 _ID_BYTES = 6
+# A summary of other alerts, and the alerts during which no silence can be stored.
+_UNSILENCEABLE_KEYS = frozenset({OMITTED_HOSTS_ALERT_KEY, NO_LEADER_ALERT_KEY, "storage"})
 _MAX_STORED_TEXT_CHARACTERS = 200
 
 
@@ -92,11 +90,10 @@ def can_manage_silences(viewer: Viewer, owner: str) -> bool:
     return bool(owner) and viewer.has_scope(Scope.UPDATE, owner) and viewer.write_access.covers(OwnerData(owner))
 
 
-def can_silence_alert(viewer: Viewer, alert: VisibleAlert) -> bool:
+def can_silence_alert(viewer: Viewer, alert: ActiveAlert) -> bool:
     """Return True if the viewer is offered to silence an alert."""
-    if isinstance(alert, Alert):
-        return can_be_silenced(alert) and can_manage_silences(viewer, alert.owner)
-    return all(can_manage_silences(viewer, owner) for owner in {case.id.owner for case in alert.cases})
+    owners = {problem.subject.owner for problem in _select_problems_to_silence(viewer, alert)}
+    return bool(owners) and all(can_manage_silences(viewer, owner) for owner in owners)
 
 
 async def find_silences_by_alert_id(viewer: Viewer, visible: VisibleAlerts) -> Mapping[str, Silence]:
@@ -109,10 +106,9 @@ async def find_silences_by_alert_id(viewer: Viewer, visible: VisibleAlerts) -> M
     ]
     if viewer.public or not silences:
         return {}
-    index = await _index_subjects(viewer, visible)
     silences_by_alert_id = {}
-    async for alert in CooperativeIterator(visible.list_all()):
-        silence = find_covering_silence(await _list_subjects(alert, index), silences)
+    async for alert in CooperativeIterator(visible.alerts):
+        silence = find_covering_silence(await _list_subjects(viewer, alert, visible), silences)
         if silence is not None:
             silences_by_alert_id[compute_alert_id(alert)] = silence
     return silences_by_alert_id
@@ -123,12 +119,12 @@ async def find_alert_to_silence(viewer: Viewer, alert_id: str) -> tuple[str, Seq
     viewer.require_login()
     visible = await collect_all_visible_alerts(viewer)
     alert = await find_visible_alert(visible, alert_id)
-    subjects = await _list_subjects(alert, await _index_subjects(viewer, visible))
+    subjects = await _list_subjects(viewer, alert, visible)
     if not subjects:
         raise Conflict(f"the alert '{alert_id}' can't be silenced: it summarizes alerts, or the cluster is down")
     for owner in {subject.owner for subject in subjects}:
         _require_silence_manager(viewer, owner)
-    return format_alert_title(alert), subjects
+    return alert.summary.title, subjects
 
 
 async def silence_alert_with_audit(
@@ -156,7 +152,7 @@ async def silence_alert_with_audit(
         created_by=request.actor_display_name[:_MAX_STORED_TEXT_CHARACTERS],
         created_at=now,
         expires_at=now + parse_silence_duration(params.duration),
-        levels={subject.digest: subject.level for subject in subjects},
+        levels=record_levels(subjects),
         refs=services.silencer.store.resolve_refs(subjects),
     )
     await services.access.tokens.reject_credentials_in_fields({"reason": (silence.reason,)})
@@ -195,11 +191,15 @@ def _require_silence_manager(viewer: Viewer, owner: str) -> None:
     viewer.require_admin()
 
 
-async def _index_subjects(viewer: Viewer, visible: VisibleAlerts) -> SubjectIndex:
-    return await index_viewer_subjects(current_services().alerts.collector, visible.forecast, viewer.read_access)
+def _select_problems_to_silence(viewer: Viewer, alert: ActiveAlert) -> Sequence[Problem]:
+    """Return the problems that a silence of an alert is for. An owner can silence its own part of a shared cause."""
+    if alert.roots[0].key in _UNSILENCEABLE_KEYS:
+        return ()
+    if viewer.admin or not viewer.owner or alert.roots[0].subject.owner:
+        return alert.problems
+    return [problem for problem in alert.problems if problem.subject.owner == viewer.owner] or alert.problems
 
 
-async def _list_subjects(alert: VisibleAlert, index: SubjectIndex) -> Sequence[AlertSubject]:
-    if isinstance(alert, Alert):
-        return index.get_subjects(alert)
-    return await list_certificate_subjects(alert.cases, index.forecast)
+async def _list_subjects(viewer: Viewer, alert: ActiveAlert, visible: VisibleAlerts) -> Sequence[AlertSubject]:
+    subjects = visible.problems.iter_silence_subjects(_select_problems_to_silence(viewer, alert))
+    return [subject async for subject in CooperativeIterator(subjects)]

@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from datetime import datetime
 from typing import Annotated, Literal
 from urllib.parse import urlencode
 
 import msgspec
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.alerts import (
-    VisibleAlert,
-    build_group_page_url,
     can_be_fixed_by_renewal,
     collect_all_visible_alerts,
     compute_alert_id,
     dismiss_failed_requests,
     find_certificate_to_restore,
-    find_group_outage_time,
     find_issuer_to_leave,
     find_visible_alert,
-    format_alert_title,
     is_outage_confirmed,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
@@ -40,12 +34,12 @@ from acme_manager.actions.silences import (
     find_silences_by_alert_id,
 )
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import Conflict
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -53,6 +47,7 @@ from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
+from acme_manager.services.alerts.certificate_alerts import get_certificate_group
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
@@ -74,8 +69,18 @@ class AlertAction(msgspec.Struct, frozen=True, kw_only=True):
     body: dict[str, str] | None
 
 
+class AlertConsequence(msgspec.Struct, frozen=True, kw_only=True):
+    """`count` similar problems that follow from the cause of an alert."""
+
+    title: str
+    severity: SeverityLevel
+    outage_at: str | None
+    page: str
+    count: int
+
+
 class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An active alert. Certificates that fail for the same reason share one alert. Times are in RFC 3339.
+    """An active alert: one cause, with the problems that follow from it. Times are in RFC 3339.
 
     - `id`: stays the same for as long as the alert has the same cause.
     - `cause`, `error`: `detail` in plain words, and the raw error if `cause` leaves it out.
@@ -88,6 +93,8 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `certificates`: the first 100 of the `certificate_count` failing certificates and requests.
     - `page`, `runbook`: the paths of the related page of the web UI, and of the troubleshooting guide.
     - `actions`: the actions that the caller may take.
+    - `consequences`: the first 10 of `consequence_count`. `severity`, `outage_at` and `certificates` include them all.
+    - `who_can_fix`: set if the caller may not see the cause. The alert then describes a consequence.
     """
 
     id: str
@@ -109,6 +116,9 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
     outage_confirmed: bool = False
     silenced_until: str | None = None
     move_from_issuer: str = ""
+    consequences: list[AlertConsequence] = []
+    consequence_count: int = 0
+    who_can_fix: str = ""
 
 
 class AlertQuery(PageQuery, frozen=True, kw_only=True):
@@ -134,7 +144,7 @@ async def list_alerts() -> Response:
         silences = await find_silences_by_alert_id(viewer, visible)
         responses = [
             await _build_response(viewer, alert, visible.forecast, silences)
-            async for alert in CooperativeIterator(visible.list_all())
+            async for alert in CooperativeIterator(visible.alerts)
         ]
         return [
             alert
@@ -196,10 +206,11 @@ def _get_sort_key(alert: AlertResponse) -> SortKey:
 async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) -> CertificateProblemGroup:
     """Return the failing certificates of an alert. Raises NotFound, MissingScope, and Conflict for other alerts."""
     alert = await find_visible_alert(await collect_all_visible_alerts(viewer), alert_id)
-    if isinstance(alert, Alert):
+    group = get_certificate_group(alert.problems)
+    if group is None:
         raise _build_unavailable_action_error(alert_id)
-    audit_and_require_scope(viewer, alert.first.id, scope)
-    return alert
+    audit_and_require_scope(viewer, group.first.id, scope)
+    return group
 
 
 def _build_unavailable_action_error(alert_id: str) -> Conflict:
@@ -214,77 +225,68 @@ def _format_ui_path(page: str) -> str:
 
 def _build_search_text(alert: AlertResponse) -> str:
     certificate_ids = (certificate.id for certificate in alert.certificates)
-    return normalize_for_search(" ".join((alert.title, alert.detail, *certificate_ids)))
+    consequence_titles = (consequence.title for consequence in alert.consequences)
+    return normalize_for_search(" ".join((alert.title, alert.detail, *certificate_ids, *consequence_titles)))
 
 
 async def _build_response(
-    viewer: Viewer, alert: VisibleAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
+    viewer: Viewer, alert: ActiveAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
 ) -> AlertResponse:
-    if isinstance(alert, Alert):
-        response = _convert_alert(viewer, alert)
+    alert_id = compute_alert_id(alert)
+    summary = alert.summary
+    root_group = get_certificate_group(alert.roots)
+    if root_group is None:
+        explanation = explain_alert(summary)
+        detail = explanation.error or explanation.cause
     else:
-        response = _convert_group(viewer, alert, find_group_outage_time(alert, forecast))
-    silence = silences.get(response.id)
-    return replace(
-        response,
+        explanation = explain_condition(root_group.condition, is_admin=viewer.admin)
+        detail = root_group.condition.sentence
+    affected = get_certificate_group(alert.problems)
+    cases = affected.cases if affected else ()
+    actions = list(_iter_group_actions(viewer, affected, alert_id)) if affected else []
+    deleted = find_certificate_to_restore(viewer, summary)
+    if deleted is not None:
+        actions.append(_build_certificate_action("restore", "Restore", deleted))
+    silence = silences.get(alert_id)
+    return AlertResponse(
+        id=alert_id,
+        severity=SEVERITY_LEVELS[alert.severity],
+        title=summary.title,
+        detail=detail,
+        cause=explanation.cause,
+        error=explanation.error,
+        remedy=explanation.advice,
+        since=format_optional_time(summary.since),
+        until=format_optional_time(summary.until),
+        outage_at=format_optional_time(alert.outage_at),
+        next_attempt_at=format_optional_time(affected.next_try if affected else None),
+        certificate_count=len(cases),
+        certificates=[build_certificate_reference(case.id) for case in cases[:_MAX_LISTED_CERTIFICATES]],
+        page=_format_ui_path(summary.page),
+        runbook=_format_ui_path(summary.runbook_link),
+        actions=actions,
         outage_confirmed=is_outage_confirmed(alert, forecast),
         silenced_until=format_optional_time(silence.expires_at if silence else None),
         move_from_issuer=await find_issuer_to_leave(viewer, alert),
+        consequences=list(map(_convert_consequence, alert.consequences[:MAX_LISTED_CONSEQUENCES])),
+        consequence_count=len(alert.consequences),
+        who_can_fix=alert.who_can_fix,
     )
 
 
-def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
-    explanation = explain_alert(alert)
-    actions = []
-    deleted = find_certificate_to_restore(viewer, alert)
-    if deleted is not None:
-        actions.append(_build_certificate_action("restore", "Restore", deleted))
-    return AlertResponse(
-        id=compute_alert_id(alert),
-        severity=SEVERITY_LEVELS[alert.severity],
-        title=alert.title,
-        detail=explanation.error or explanation.cause,
-        cause=explanation.cause,
-        error=explanation.error,
-        remedy=explanation.advice,
-        since=format_optional_time(alert.since),
-        until=format_optional_time(alert.until),
-        outage_at=format_optional_time(alert.by),
-        next_attempt_at=None,
-        certificate_count=0,
-        certificates=[],
-        page=_format_ui_path(alert.page),
-        runbook=_format_ui_path(alert.runbook_link),
-        actions=actions,
+def _convert_consequence(consequence: ActiveAlert) -> AlertConsequence:
+    return AlertConsequence(
+        title=consequence.summary.title,
+        severity=SEVERITY_LEVELS[consequence.severity],
+        outage_at=format_optional_time(consequence.outage_at),
+        page=_format_ui_path(consequence.summary.page),
+        count=len(consequence.roots),
     )
 
 
-def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertResponse:
-    condition = group.condition
-    explanation = explain_condition(condition, is_admin=viewer.admin)
-    return AlertResponse(
-        id=compute_alert_id(group),
-        severity=SEVERITY_LEVELS[condition.severity],
-        title=format_alert_title(group),
-        detail=condition.sentence,
-        cause=explanation.cause,
-        error=explanation.error,
-        remedy=explanation.advice,
-        since=None,
-        until=None,
-        outage_at=format_optional_time(outage_at),
-        next_attempt_at=format_optional_time(group.next_try),
-        certificate_count=group.count,
-        certificates=[build_certificate_reference(case.id) for case in group.cases[:_MAX_LISTED_CERTIFICATES]],
-        page=_format_ui_path(build_group_page_url(group)),
-        runbook=_format_ui_path(condition.runbook_link),
-        actions=list(_iter_group_actions(viewer, group)),
-    )
-
-
-def _iter_group_actions(viewer: Viewer, group: CertificateProblemGroup) -> Iterator[AlertAction]:
+def _iter_group_actions(viewer: Viewer, group: CertificateProblemGroup, alert_id: str) -> Iterator[AlertAction]:
     first = group.first
-    path = f"{routes.url_prefix}/{compute_alert_id(group)}"
+    path = f"{routes.url_prefix}/{alert_id}"
     if viewer.can_change_certificate(Scope.UPDATE, first.id):
         if group.count == 1 and can_be_fixed_by_renewal(first):
             yield _build_certificate_action("renew", "Renew now", first.id)

@@ -249,7 +249,6 @@ def _get_role(viewer: Viewer) -> Literal["administrator", "auditor", "owner"]:
 
 def _count_alerts(visible: VisibleAlerts) -> AlertTotals:
     counts = Counter(alert.severity for alert in visible.alerts)
-    counts.update(group.condition.severity for group in visible.groups)
     return AlertTotals(total=counts.total(), critical=counts[Severity.BAD], warning=counts[Severity.WARN])
 
 

@@ -313,7 +313,7 @@ def make_services(
         acme_clients,
     )
     receivers = ReceiverStore(deps)
-    silencer = Silencer(store=Silences(deps), alerts=alerting.collector, audit=audit)
+    silencer = Silencer(store=Silences(deps), audit=audit)
     moves = CertificateMoves(
         deps=deps,
         issuing=issuing,

@@ -23,15 +23,13 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
-from acme_manager.services.alerts.host_alerts import summarize_host_alerts
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
 from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
 from acme_manager.services.catalogue.host_outages import HostOutagePredictor
-from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.alerts.host_alerts import EMPTY_FORECAST, compute_host_alerts
+from tests.unit.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.services.cataloguing import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
 from tests.unit.services.world import NOW, make_host_registry, settings_with
 
@@ -189,14 +187,8 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     assert min(earliest, default=None) == min(forecast.obstacles.values(), default=None)
     assert [at for at in earliest if at > now] == sorted(at for at in forecast.obstacles.values() if at > now)[:1]
     assert {key: index.find_outage_time(key, now) for key in forecast.obstacles} == forecast.obstacles
-    assert Counter(summarize_host_alerts(index, forecast)) == Counter(compute_host_alerts(hosts, forecast))
-    rows = index.by_state.get(None)
-    problems = sorted(
-        (problem.rank, row.urgency, problem.subject, problem.kind) for row in rows for problem in row.problems
-    )
-    for kind in HostProblemKind:
-        subjects = dict.fromkeys(subject for _, _, subject, problem_kind in problems if problem_kind is kind)
-        assert [group.subject for group in index.list_problem_groups(kind, 2)] == list(subjects)[:2]
+    needing_attention = [row.status for row in index.list_rows_needing_attention()]
+    assert needing_attention == [host for host in hosts if host.needs_attention]
 
 
 async def check_certificates(setup: CatalogueSetup) -> None:
@@ -264,8 +256,8 @@ async def test_overview_lists_ten_alerts_of_a_kind_and_counts_all_hosts() -> Non
         outdated = InstalledCertificate(issuer="le", domain="a.example", fingerprint="old")
         deleted = attrs.evolve(outdated, domain="deleted.example", served=ServedCertificateProbe(ok=True))
         for number in range(25):
-            setup.report("alice", f"web-{number:02}", outdated, deleted)
-        alerts = summarize_host_alerts(await setup.hosts.get_index(ALL_CERTIFICATES), EMPTY_FORECAST)
+            setup.report("alice", f"web-{number:02}", outdated, attrs.evolve(deleted, domain=f"d{number}.example"))
+        alerts = await compute_host_alerts(await list_hosts_needing_attention(setup.hosts))
     assert alerts[0].title.endswith("web-08, web-09 and 15 more serve an old certificate")
     assert [bool(alert.deleted) for alert in alerts[1:-1]] == [True] * 10
     assert (alerts[-1].title, alerts[-1].page) == ("15 more alerts about hosts", "hosts?status=attention")

@@ -16,7 +16,7 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
-from tests.unit.services.alerts.host_alerts import compute_host_alerts
+from tests.unit.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.services.cataloguing import DAY, NOW, CatalogueSetup, certificate, open_catalogue
 
 _HOSTS = ("web-1", "web-2", "mail-1")
@@ -77,8 +77,8 @@ def _agents_run(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
 async def _check(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
     now = shelf.clock.now()
     overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
-    served = overview.seen == overview.total and not compute_host_alerts(
-        await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
+    served = overview.seen == overview.total and not await compute_host_alerts(
+        await list_hosts_needing_attention(shelf.hosts)
     )
     hosts_by_name = {host.name: host for host in await shelf.list_hosts()}
     for name, machine in machines.items():

@@ -1,8 +1,7 @@
 """Silences, which hold back the notifications about a known problem for a limited time.
 
-Viewers and receivers get the same problems in different groups, so a silence does not match alerts by key. It records
-the subjects of an alert, such as each failing certificate, and the level of each subject. A notification is held back
-only if all its subjects are recorded, and no subject has become worse.
+A silence is a set of problems, such as each failing certificate, with the level of each problem. It also covers their
+consequences, up to the same level. A notification is held back only if all its problems are covered.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.health.health import rate_outage
-from acme_manager.domain.refs import Ref
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
@@ -33,7 +32,7 @@ _OUTAGE_RANK = 2
 
 
 class SubjectLevel(msgspec.Struct, frozen=True, array_like=True):
-    """How bad a problem is. `escalated_at` is `Alert.worse` in Unix seconds, or 0."""
+    """How bad a problem is. `escalated_at` is `Problem.escalated_at` in Unix seconds, or 0."""
 
     rank: int
     escalated_at: int
@@ -59,17 +58,30 @@ class AlertSubject(msgspec.Struct, frozen=True):
     level: SubjectLevel
     supersedes: tuple[str, ...] = ()
     ref: Ref | None = None  # if the object is an issuer or DNS credentials
+    causes: tuple[str, ...] = ()  # digests
 
     @classmethod
-    def from_alert(cls, alert: Alert, now: datetime) -> AlertSubject:
-        """Return the subject of an alert that is about a single problem."""
+    def from_problem(cls, problem: Problem, now: datetime, causes: Iterable[Problem] = ()) -> AlertSubject:
+        """Return a problem as silences compare it."""
         rank = _WARNING_RANK
-        if alert.by is not None and alert.by <= now:
+        if problem.outage_at is not None and problem.outage_at <= now:
             rank = _OUTAGE_RANK
-        elif alert.severity is Severity.BAD or (alert.by is not None and rate_outage(alert.by, now) is Severity.BAD):
+        elif Severity.BAD in {problem.severity, rate_outage(problem.outage_at, now)}:
             rank = _CRITICAL_RANK
-        digest = compute_subject_digest(alert.key)
-        return cls(digest, alert.owner, SubjectLevel(rank, int(alert.worse.timestamp()) if alert.worse else 0))
+        ref = problem.subject.ref
+        return cls(
+            digest=compute_subject_digest(problem.key),
+            owner=problem.subject.owner,
+            level=SubjectLevel(rank, int(problem.escalated_at.timestamp()) if problem.escalated_at else 0),
+            supersedes=tuple(map(compute_subject_digest, problem.supersedes)),
+            ref=ref if ref is not None and ref.kind in {ObjectKind.ISSUER, ObjectKind.DNS_CREDENTIALS} else None,
+            causes=tuple(compute_subject_digest(cause.key) for cause in causes),
+        )
+
+    def is_within(self, levels: Mapping[str, SubjectLevel]) -> bool:
+        """Return True if the levels have this problem or one of its causes, and this problem is not worse."""
+        recorded = (levels[digest] for digest in (self.digest, *self.causes) if digest in levels)
+        return any(not self.level.is_worse_than(level) for level in recorded)
 
 
 class Silence(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,14 +104,22 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
 
     def covers(self, subject: AlertSubject) -> bool:
         """Return True if the subject was silenced, and has not become worse."""
-        level = self.levels.get(subject.digest)
-        return level is not None and self.owner in {"", subject.owner} and not subject.level.is_worse_than(level)
+        return self.owner in {"", subject.owner} and subject.is_within(self.levels)
 
     def is_exceeded_by(self, subjects: Iterable[AlertSubject]) -> bool:
         """Return True if these are the subjects of the silenced alert, and one of them is new or worse."""
         relevant = [subject for subject in subjects if self.owner in {"", subject.owner}]
         digests = (digest for subject in relevant for digest in (subject.digest, *subject.supersedes))
         return any(digest in self.levels for digest in digests) and not all(map(self.covers, relevant))
+
+
+def record_levels(subjects: Iterable[AlertSubject]) -> Mapping[str, SubjectLevel]:
+    """Return the levels that cover all subjects. Thousands of consequences that follow their cause take no space."""
+    levels = dict[str, SubjectLevel]()
+    for subject in subjects:
+        if not subject.is_within(levels):
+            levels[subject.digest] = subject.level
+    return levels
 
 
 def find_covering_silence(subjects: Iterable[AlertSubject], silences: Collection[Silence]) -> Silence | None:

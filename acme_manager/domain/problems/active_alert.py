@@ -18,6 +18,7 @@ from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import Reader
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
+MAX_LISTED_CONSEQUENCES = 10
 HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
 
 
@@ -71,7 +72,7 @@ class ActiveAlert:
             severity=self.severity,
             by=self.outage_at,
             worse=max(filter(None, escalations), default=None),
-            parts=tuple(part for problem in self.roots for part in problem.parts),
+            parts=(*alert.parts, *(part for problem in self.roots for part in problem.parts)),
             urgent=any(problem.is_urgent for problem in self.problems),
             owner=owners.pop() if len(owners) == 1 else "",
         )

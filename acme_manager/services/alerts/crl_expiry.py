@@ -46,5 +46,4 @@ def _make_crl_expiry_alert(
         by=expires_at,
         worse=expires_at if expired else None,
         page=build_host_page_url(parse_host_alert_owner(host_key), hosts[0]) if host_count == 1 else "hosts",
-        cause=f"CRL {issuer}",
     )

@@ -1,10 +1,10 @@
-"""Groups the alerts of certificates and hosts by cause, because a thousand failures may need one fix. Does no I/O."""
+"""The facts about failing certificates, and which of them need the same fix. Does no I/O."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 import msgspec
@@ -17,7 +17,7 @@ from acme_manager.domain.health.condition import CertificateCondition, Condition
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import parse_go_time
-from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
+from acme_manager.services.catalogue.views import DashboardOverview
 
 # Causes that have nothing to do with the certificate itself.
 _EXTERNAL_CAUSES = frozenset(
@@ -149,35 +149,16 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         return issuers.pop() if len(issuers) == 1 else ""
 
 
-def group_overview_problems(overview: DashboardOverview) -> Sequence[CertificateProblemGroup]:
-    """Group all problems in an overview, the most urgent group first; without those of hosts, see hosts.py."""
-    cases = [
-        problem_from_catalogue_entry(entry)
-        for entry in overview.problems
-        if entry.condition.code not in HOST_CONDITION_CODES
-    ]
-    cases += [
-        CertificateProblem(id=work.id, has_certificate=False, about=work.about, condition=work.condition)
-        for work in overview.requests
-        if work.condition is not None
-    ]
-    return group_problems_by_cause(cases)
-
-
-def group_problems_by_cause(cases: Iterable[CertificateProblem]) -> Sequence[CertificateProblemGroup]:
-    """Group problems by cause, the most urgent group first."""
-    groups: dict[object, list[CertificateProblem]] = {}
-    for case in cases:
-        groups.setdefault(case.cause, []).append(case)
-    return sorted(
-        (CertificateProblemGroup(cases=group_cases) for group_cases in groups.values()),
-        key=lambda group: group.condition.urgency,
-    )
-
-
-def problem_from_catalogue_entry(entry: CatalogueEntry) -> CertificateProblem:
-    """Return the case of a certificate with a problem."""
-    return CertificateProblem(id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition)
+def iter_overview_cases(overview: DashboardOverview) -> Iterator[CertificateProblem]:
+    """Yield the failing certificates and requests of an overview, without the certificates whose hosts need a fix."""
+    for entry in overview.problems:
+        if entry.condition.code not in HOST_CONDITION_CODES:
+            yield CertificateProblem(
+                id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition
+            )
+    for work in overview.requests:
+        if work.condition is not None:
+            yield CertificateProblem(id=work.id, has_certificate=False, about=work.about, condition=work.condition)
 
 
 def worst_severity(severities: Iterable[Severity]) -> Severity:

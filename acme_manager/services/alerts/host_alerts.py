@@ -1,122 +1,149 @@
-"""Builds the alerts about hosts. Does no I/O."""
+"""The rule for the problems of hosts, and the texts of their alerts."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
-from operator import itemgetter
+from datetime import UTC, datetime, timedelta
+from itertools import groupby
+from operator import attrgetter, itemgetter
 
+import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.hosts.host_report import get_deployment_advice
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.problems.active_alert import ActiveAlert
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 from acme_manager.domain.times import parse_timestamp
+from acme_manager.services.alerts.compatibility import (
+    build_host_problem_key,
+    get_host_notification_key,
+    list_host_notification_parts,
+)
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
-from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup
-from acme_manager.services.catalogue.host_problems import HostProblemKind, iter_host_problems
+from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.catalogue.host_problems import (
+    HostFacts,
+    HostProblemKind,
+    iter_host_problems,
+)
 from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM
 from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
 from acme_manager.services.catalogue.host_texts import describe_deployment_problems
+from acme_manager.util.concurrency import CooperativeIterator
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
 _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
+_MAX_CACHE_AGE = timedelta(hours=1)  # time alone moves an outage into the forecast's horizon
+_KINDS_THAT_STOP_DEPLOYMENTS = frozenset(
+    {HostProblemKind.OUTDATED, HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED}
+)
 
 
-def group_host_problems(hosts: Iterable[HostStatus]) -> list[HostProblemGroup]:
-    """Return a group for each problem, with all hosts that have the problem."""
-    ranked_hosts = defaultdict[tuple[HostProblemKind, tuple[str, ...]], list[tuple[float, HostStatus]]](list)
-    for host in hosts:
-        for problem in iter_host_problems(host):
-            ranked_hosts[problem.kind, problem.subject].append((problem.rank, host))
-    groups = list[HostProblemGroup]()
-    for (kind, subject), ranked in ranked_hosts.items():
-        members = [host for _, host in sorted(ranked, key=itemgetter(0))]
-        groups.append(HostProblemGroup(kind=kind, subject=subject, hosts=members, count=len(members)))
-    groups.sort(key=lambda group: group.kind.value)
-    return groups
+class _HostGroup(msgspec.Struct, frozen=True):
+    """The `count` hosts of an alert. `hosts` has the most urgent ones."""
+
+    details: tuple[str, ...]
+    hosts: Sequence[HostStatus]
+    count: int
 
 
-def build_host_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
-    """Return the alert of a group of hosts."""
-    owners = {host.owner for host in group.hosts}
-    return replace(_ALERT_BUILDERS[group.kind](group, forecast), owner=owners.pop() if len(owners) == 1 else "")
+async def find_host_problems(state: NodeState) -> Sequence[Problem]:
+    """Return the problems of all hosts. Only the hosts that have changed are evaluated."""
+    index = await state.sources.hosts.get_index(state.scope)
+    cache = state.sources.host_problems
+    now = state.now
+    oldest_valid_time = now - _MAX_CACHE_AGE
+    problems = list[Problem]()
+    async for row in CooperativeIterator(index.list_rows_needing_attention()):
+        cached = cache.get(row)
+        if cached is None or not oldest_valid_time < cached[0] <= now:
+            outage_time = index.find_outage_time(row.status.alert_key, now.timestamp())
+            outage_at = None if outage_time == NEVER else datetime.fromtimestamp(outage_time, UTC)
+            cached = (now, list_problems_of_host(row.status, outage_at))
+            cache[row] = cached
+        problems += cached[1]
+    return problems
 
 
-def get_notification_key(host: HostStatus, alert: Alert) -> str:
-    """Return the key under which receivers get an alert about a single host."""
-    return alert.key if alert.key.startswith(host.alert_key) else host.alert_key
+def list_problems_of_host(host: HostStatus, outage_at: datetime | None) -> Sequence[Problem]:
+    """Return a host's problems. `outage_at` is when its clients get errors if no certificate is deployed."""
+    subject = Subject(ref=Ref(kind=ObjectKind.HOST, name=host.name, owner=host.owner), visibility=Visibility.PUBLIC)
+    problems = list[Problem]()
+    for (kind, details), members in groupby(iter_host_problems(host), attrgetter("kind", "details")):
+        alert = _ALERT_BUILDERS[kind](_HostGroup(details, [host], 1))
+        group = " ".join(("hosts", kind.name, *details))
+        problems += [
+            Problem(
+                key=build_host_problem_key(facts),
+                code=alert.runbook_key,
+                subject=subject,
+                severity=alert.severity,
+                since=alert.since,
+                outage_at=outage_at if kind in _KINDS_THAT_STOP_DEPLOYMENTS else alert.by,
+                escalated_at=alert.worse,
+                group=group,
+                facts=facts,
+                describe=_describe,
+                notified_as=get_host_notification_key(facts, alert.key),
+            )
+            for facts in members
+        ]
+    return problems
 
 
-def build_notified_host_alerts(host: HostStatus, forecast: OutageForecast) -> list[Alert]:
-    """Return a host's alerts for receivers. The alerts that share a notification key are merged."""
-    alerts_by_key = defaultdict[str, list[Alert]](list)
-    for group in group_host_problems([host]):
-        alert = replace(build_host_alert(group, forecast), parts=_list_alert_parts(host, group))
-        alerts_by_key[get_notification_key(host, alert)].append(alert)
-    return _sort_by_severity(_merge_alerts(key, alerts) for key, alerts in alerts_by_key.items())
+def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+    members = [problem.facts for problem in problems if isinstance(problem.facts, HostFacts)]
+    members.sort(key=attrgetter("rank"))
+    hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
+    alert = _ALERT_BUILDERS[members[0].kind](_HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts)))
+    if not reader.is_receiver:
+        return alert
+    return replace(alert, parts=tuple(part for facts in members for part in list_host_notification_parts(facts)))
 
 
-def _list_alert_parts(host: HostStatus, group: HostProblemGroup) -> tuple[str, ...]:
-    if group.kind is HostProblemKind.OUTDATED:
-        return tuple(deployment.id.key for deployment in host.problem_deployments)
-    if group.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
-        return tuple(step.partition(": ")[0] for step in group.subject)
-    return (group.kind.name,)
-
-
-def _merge_alerts(key: str, alerts: Sequence[Alert]) -> Alert:
-    """Return the most severe alert, extended by the texts of the other alerts."""
-    first, *others = _sort_by_severity(alerts)
-    return replace(
-        first,
-        key=key,
-        detail="\n\n".join([first.detail, *(f"{alert.title}. {alert.detail}" for alert in others)]),
-        since=min((alert.since for alert in alerts if alert.since), default=None),
-        worse=max((alert.worse for alert in alerts if alert.worse), default=None),
-        parts=tuple(part for alert in alerts for part in alert.parts),
-    )
-
-
-def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Alert]:
-    """Return the most urgent alerts of each kind, and one for all others. Hosts with one problem share an alert."""
-    listed = list[Alert]()
-    first_omitted = list[Alert]()
+def limit_host_alerts(alerts: Iterable[ActiveAlert]) -> list[ActiveAlert]:
+    """Keep the most urgent alerts about hosts of each kind, and replace the others with one summary."""
+    listed = list[ActiveAlert]()
+    ranked_by_kind = defaultdict[HostProblemKind, list[tuple[float, ActiveAlert]]](list)
+    for alert in alerts:
+        facts = alert.roots[0].facts
+        if isinstance(facts, HostFacts):
+            ranked_by_kind[facts.kind].append((facts.rank, alert))
+        else:
+            listed.append(alert)
+    omitted = list[ActiveAlert]()
     for kind in HostProblemKind:
-        groups = index.list_problem_groups(kind, _MAX_SUMMARIZED_ALERTS_PER_KIND + 1)
-        alerts = [build_host_alert(group, forecast) for group in groups]
-        listed += alerts[:_MAX_SUMMARIZED_ALERTS_PER_KIND]
-        first_omitted += alerts[_MAX_SUMMARIZED_ALERTS_PER_KIND:]
-    omitted_count = index.count_problem_groups() - len(listed)
-    if omitted_count == 1:
-        listed += first_omitted
-    elif omitted_count:
-        remainder = Alert(
-            key=OMITTED_HOSTS_ALERT_KEY,
-            severity=worst_severity(alert.severity for alert in first_omitted),
-            title=f"{omitted_count:,} more alerts about hosts",
-            detail="The Hosts page lists each host that needs attention, with the fix.",
-            page=build_page_url("hosts", status=HostState.ATTENTION.value),
-        )
-        listed.append(remainder)
-    return _sort_by_severity(listed)
+        similar = [alert for _, alert in sorted(ranked_by_kind[kind], key=itemgetter(0))]
+        listed += similar[:_MAX_SUMMARIZED_ALERTS_PER_KIND]
+        omitted += similar[_MAX_SUMMARIZED_ALERTS_PER_KIND:]
+    if len(omitted) <= 1:
+        return listed + omitted
+    remainder = Problem(
+        key=OMITTED_HOSTS_ALERT_KEY,
+        code="",
+        severity=worst_severity({alert.roots[0].severity for alert in omitted}),
+        title=f"{len(omitted):,} more alerts about hosts",
+        detail="The Hosts page lists each host that needs attention, with the fix.",
+        fix=Fix(build_page_url("hosts", status=HostState.ATTENTION.value)),
+    )
+    return [*listed, ActiveAlert(roots=[remainder], reader=omitted[0].reader, at=omitted[0].at)]
 
 
-def _sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
-    return sorted(alerts, key=lambda alert: alert.severity.rank)
-
-
-def _format_names(group: HostProblemGroup) -> str:
+def _format_names(group: _HostGroup) -> str:
     return format_truncated_name_list((host.name for host in group.hosts), group.count)
 
 
-def _build_group_url(group: HostProblemGroup, search: str = "") -> str:
+def _build_group_url(group: _HostGroup, search: str = "") -> str:
     """Return the URL of the group's only host, or else of the host list filtered by `search`."""
     if group.count == 1:
         return build_host_page_url(group.hosts[0].owner, group.hosts[0].name)
@@ -133,7 +160,7 @@ def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
     return deployment.until if deployment.is_expired_predecessor else None
 
 
-def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+def _build_outdated_alert(group: _HostGroup) -> Alert:
     first = group.hosts[0]
     is_single_host = group.count == 1
     title, detail = describe_deployment_problems(group.hosts, group.count)
@@ -144,17 +171,15 @@ def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> 
         severity=worst_severity(certificate.severity for certificate in deployments),
         title=title,
         detail=f"{detail} {advice}",
-        by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
         worse=max(filter(None, map(_get_escalation_time, deployments)), default=None),
         page=_build_group_url(group, first.problem_deployments[0].title),
-        cause=" ".join(group.subject),
         runbook_key=first.problem_deployments[0].use.value,
     )
 
 
-def _build_deleted_certificate_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+def _build_deleted_certificate_alert(group: _HostGroup) -> Alert:
     host = group.hosts[0]
-    _, certificate_key = group.subject
+    _, certificate_key = group.details
     certificate = next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
     return build_runbook_alert(
         f"{host.alert_key} {certificate_key}",
@@ -162,61 +187,57 @@ def _build_deleted_certificate_alert(group: HostProblemGroup, _forecast: OutageF
         host.name,
         certificate.title,
         severity=certificate.severity,
+        reason=f"Affected hosts: {_format_names(group)}" if group.count > 1 else "",
         by=certificate.until,
-        page=build_host_page_url(host.owner, host.name),
-        cause=f"deleted {certificate_key}",
+        page=_build_group_url(group, certificate.title),
         deleted="" if certificate.revoked else certificate_key,
     )
 
 
-def _build_offline_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+def _build_offline_alert(group: _HostGroup) -> Alert:
     return build_runbook_alert(
         "silent hosts",
         "silent",
         _format_names(group),
         since=group.hosts[0].reported,
-        by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
         page=_build_group_url(group, OFFLINE_SEARCH_TERM),
     )
 
 
-def _build_disconnected_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+def _build_disconnected_alert(group: _HostGroup) -> Alert:
     return build_runbook_alert(
         "disconnected hosts",
         "disconnected",
         _format_names(group),
         since=group.hosts[0].disconnected_at,
-        by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
         page=_build_group_url(group, DISCONNECTED_SEARCH_TERM),
     )
 
 
-def _build_duplicated_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+def _build_duplicated_alert(group: _HostGroup) -> Alert:
     host = group.hosts[0]
     return build_runbook_alert(
         f"{host.alert_key} twice", "twice", host.name, page=build_host_page_url(host.owner, host.name)
     )
 
 
-def _build_manual_steps_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+def _build_manual_steps_alert(group: _HostGroup) -> Alert:
     first = group.hosts[0]
-    reason = "; ".join(group.subject)
+    reason = "; ".join(group.details)
     page = _build_group_url(group)
-    return build_runbook_alert(
-        f"{first.alert_key} undone", "undone", _format_names(group), reason=reason, page=page, cause=reason
-    )
+    return build_runbook_alert(f"{first.alert_key} undone", "undone", _format_names(group), reason=reason, page=page)
 
 
-def _build_crl_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
-    return build_crl_expiry_alert(group.subject[0], group.hosts, group.count)
+def _build_crl_alert(group: _HostGroup) -> Alert:
+    return build_crl_expiry_alert(group.details[0], group.hosts, group.count)
 
 
-def _build_unverifiable_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+def _build_unverifiable_alert(group: _HostGroup) -> Alert:
     page = _build_group_url(group, _UNVERIFIED_SEARCH_TERM)
     return build_runbook_alert("hosts that nobody sees", "unseen", _format_names(group), page=page)
 
 
-_ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[HostProblemGroup, OutageForecast], Alert]] = {
+_ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {
     HostProblemKind.OUTDATED: _build_outdated_alert,
     HostProblemKind.DELETED: _build_deleted_certificate_alert,
     HostProblemKind.OFFLINE: _build_offline_alert,

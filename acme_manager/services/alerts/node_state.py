@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
+from weakref import WeakKeyDictionary
 
 import attrs
 
@@ -19,6 +20,7 @@ from acme_manager.services.alerts.system import (
     SystemAlertContext,
 )
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
+from acme_manager.services.catalogue.host_row import HostRow
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.catalogue.views import DashboardOverview
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
@@ -49,6 +51,10 @@ class ProblemSources:
     node_alerts: NodeAlertExchange
     approvals: Approvals
     fetches: CertificateFetchLog
+    # The problems of each host, with the time at which they were found. A host gets a new row when it changes.
+    host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Sequence[Problem]]] = attrs.field(
+        factory=WeakKeyDictionary
+    )
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

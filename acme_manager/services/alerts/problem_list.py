@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 import attrs
+from msgspec.structs import replace
 
-from acme_manager.domain.alerts.silence import compute_subject_digest
+from acme_manager.domain.alerts.silence import AlertSubject, compute_subject_digest
 from acme_manager.domain.problems.active_alert import ActiveAlert
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import Reader, can_see
 from acme_manager.util.concurrency import CooperativeIterator
+
+_AlertKey = tuple[str, str]  # the group of the root, and a receiver's share of the alert
 
 
 @attrs.define(eq=False, repr=False)
@@ -22,6 +25,7 @@ class ProblemList:
 
     problems: Sequence[Problem]
     at: datetime
+    is_complete: bool = True  # False if there are too many failing certificates to list them all
     _causes: Mapping[str, Problem] = attrs.field(init=False)  # by key
     _positions_by_owner: Mapping[str, Sequence[int]] | None = attrs.field(default=None, init=False)
 
@@ -39,33 +43,46 @@ class ProblemList:
             chain[problem.key] = problem
         return list(reversed(chain.values()))
 
+    def iter_silence_subjects(self, problems: Iterable[Problem]) -> Iterator[AlertSubject]:
+        """Yield problems and their parts as silences compare them."""
+        for problem in problems:
+            subject = AlertSubject.from_problem(problem, self.at, self.list_causes(problem))
+            yield subject
+            for part in problem.parts:
+                yield replace(subject, digest=compute_subject_digest(f"{problem.key} {part}"))
+
     async def build_alerts(
         self, reader: Reader, stands_alone: Callable[[Problem], bool] = lambda _problem: False
     ) -> list[ActiveAlert]:
         """Return one alert for each cause, with the problems that the reader may see.
 
-        A problem for which `stands_alone` is true is not moved below its cause.
+        A problem for which `stands_alone` is true is not moved below its cause. A receiver gets an alert in one share
+        for each notification key, and the shares that are due together are sent as one notification.
         """
-        roots = defaultdict[str, list[Problem]](list)
-        consequences = defaultdict[str, list[Problem]](list)
-        of_hidden_causes = defaultdict[str, list[Problem]](list)
+
+        def get_share(problem: Problem) -> str:
+            return problem.notification_key if reader.is_receiver else ""
+
+        roots = defaultdict[_AlertKey, list[Problem]](list)
+        consequences = defaultdict[_AlertKey, list[Problem]](list)
+        of_hidden_causes = defaultdict[_AlertKey, list[Problem]](list)
         async for problem in CooperativeIterator(await self._list_candidates(reader)):
             if not can_see(reader, problem.subject):
                 continue
             causes = self.list_causes(problem) if problem.caused_by else ()
             if causes and not can_see(reader, causes[0].subject):
-                of_hidden_causes[causes[0].group_key].append(problem)
+                of_hidden_causes[causes[0].group_key, get_share(problem)].append(problem)
             elif causes and not stands_alone(problem):
-                consequences[causes[0].group_key].append(problem)
+                consequences[causes[0].group_key, get_share(causes[0])].append(problem)
             else:
-                roots[problem.group_key].append(problem)
+                roots[problem.group_key, get_share(problem)].append(problem)
         alerts = list[ActiveAlert]()
         async for key, group in CooperativeIterator(roots.items()):
             nested = self._group(consequences[key], reader) if key in consequences else ()
             alerts.append(ActiveAlert(roots=group, reader=reader, at=self.at, consequences=nested))
-        async for key, group in CooperativeIterator(of_hidden_causes.items()):
+        async for (cause, _), group in CooperativeIterator(of_hidden_causes.items()):
             first, *others = self._group(group, reader)
-            alerts.append(dataclasses.replace(first, consequences=others, hidden_cause=compute_subject_digest(key)))
+            alerts.append(dataclasses.replace(first, consequences=others, hidden_cause=compute_subject_digest(cause)))
         return alerts
 
     def _group(self, consequences: Iterable[Problem], reader: Reader) -> Sequence[ActiveAlert]:

@@ -9,7 +9,10 @@ from msgspec.structs import replace
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts import system
 from acme_manager.services.alerts.approval_alerts import find_approval_requests, find_pending_acme_clients
+from acme_manager.services.alerts.certificate_alerts import find_certificate_problems
 from acme_manager.services.alerts.discovery_alerts import find_discovered_certificates
+from acme_manager.services.alerts.endpoint_alerts import find_endpoint_problems
+from acme_manager.services.alerts.host_alerts import find_host_problems
 from acme_manager.services.alerts.identities import find_unrequested_identities
 from acme_manager.services.alerts.loss_alerts import find_lost_credentials, find_lost_names
 from acme_manager.services.alerts.node_state import NodeState, Rule
@@ -76,6 +79,9 @@ RULES: Sequence[Rule] = (
     _in_full_scope(find_pending_acme_clients),
     find_paused_operations,
     find_expiring_tokens,
+    find_endpoint_problems,
+    find_host_problems,
+    find_certificate_problems,
 )
 
 

@@ -5,37 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-import msgspec
 import structlog
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
 from acme_manager.domain.health.health import HealthLevel, HealthReason
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES
 from acme_manager.services.catalogue.host_health import build_certificate_outage_reason
 from acme_manager.services.catalogue.host_outages import HostOutage, OutagePhase
-from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_row import Dependency, HostRow, Input, build_host_row
-from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, parse_host_alert_key
+from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, parse_host_alert_key
 from acme_manager.services.runtime.transitions import TransitionSchedule
 from acme_manager.util.concurrency import PeriodicYielder
 from acme_manager.util.sorted_groups import SortedGroups
 
 _log = structlog.get_logger(__name__)
-
-
-class HostProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """The `count` hosts that share an alert. `hosts` has at least the most urgent ones, and the first to fail."""
-
-    kind: HostProblemKind
-    subject: tuple[str, ...]
-    hosts: Sequence[HostStatus]
-    count: int
-
-
-_ProblemKey = tuple[HostProblemKind, tuple[str, ...]]  # the kind and the subject
-_RankedProblem = tuple[_ProblemKey, object]  # with the sort key of its most urgent host
 
 
 class HostIndex:
@@ -63,9 +47,7 @@ class HostIndex:
         self._outage_listeners: list[Callable[[str], None]] = []
         self._keys_by_dependency: dict[Dependency, set[str]] = {}
         self._by_outage_phase = SortedGroups(_place_by_outage_phase)
-        self._by_problem = SortedGroups(_place_by_problem)
-        self._problems_by_kind = SortedGroups(_place_problem_by_kind)
-        self._by_problem_and_outage = SortedGroups(_place_by_problem_and_outage)
+        self._needing_attention = SortedGroups(_place_needing_attention)
         self.invalidate_hosts(evaluator.reports.all_reports())
 
     def __len__(self) -> int:
@@ -111,11 +93,10 @@ class HostIndex:
             self.by_deployment,
             self.by_health,
             self._by_outage_phase,
-            self._by_problem_and_outage,
+            self._needing_attention,
         )
         for groups in all_groups:
             groups.replace(old, new)
-        self._update_problems(old, new)
         self._update_certificate_outages(old, new)
         self._update_dependencies(key, old.dependencies if old else (), new.dependencies if new else ())
 
@@ -127,21 +108,6 @@ class HostIndex:
                 self._outages_by_certificate.replace(old_outages.get(key), new_outages.get(key))
                 for listener in self._outage_listeners:
                     listener(key)
-
-    def _update_problems(self, old: HostRow | None, new: HostRow | None) -> None:
-        affected = {(problem.kind, problem.subject) for row in (old, new) if row for problem in row.problems}
-        if not affected:
-            return
-        ranked_before = {problem: self._rank_problem(problem) for problem in affected}
-        self._by_problem.replace(old, new)
-        for problem, before in ranked_before.items():
-            after = self._rank_problem(problem)
-            if after != before:
-                self._problems_by_kind.replace(before, after)
-
-    def _rank_problem(self, problem: _ProblemKey) -> _RankedProblem | None:
-        sort_keys = self._by_problem.sort_keys.get(problem)
-        return (problem, sort_keys[0]) if sort_keys else None
 
     def _update_dependencies(self, key: str, old: Sequence[Dependency], new: Sequence[Dependency]) -> None:
         for dependency in old:
@@ -173,6 +139,10 @@ class HostIndex:
         self._transitions.track(key, transition_times, unix_now)
         return row
 
+    def list_rows_needing_attention(self) -> Sequence[HostRow]:
+        """Return the rows of the hosts with a problem. Thousands of healthy hosts don't slow this down."""
+        return list(self._needing_attention.get(None))
+
     def add_outage_listener(self, listener: Callable[[str], None]) -> None:
         """Call `listener` with the key of each managed certificate whose outages on hosts change."""
         self._outage_listeners.append(listener)
@@ -197,18 +167,6 @@ class HostIndex:
             if prediction.obstacle == alert_key and prediction.at < unix_now + FORECAST_HORIZON_SECONDS:
                 return prediction.at
         return NEVER
-
-    def count_problem_groups(self) -> int:
-        """Return the number of alerts about hosts."""
-        return len(self._by_problem.groups)
-
-    def list_problem_groups(self, kind: HostProblemKind, limit: int) -> Iterator[HostProblemGroup]:
-        """Yield the `limit` most urgent groups of hosts with one kind of problem."""
-        for (_, subject), _ in self._problems_by_kind.get(kind)[:limit]:
-            rows = self._by_problem.get((kind, subject))
-            first_to_fail = self._by_problem_and_outage.get((kind, subject))[:1]
-            sample = dict.fromkeys((*rows[:MAX_LISTED_NAMES], *first_to_fail))
-            yield HostProblemGroup(kind=kind, subject=subject, hosts=[row.status for row in sample], count=len(rows))
 
 
 def _place_by_state(row: HostRow) -> Mapping[HostState | None, object]:
@@ -252,17 +210,5 @@ def _place_by_outage_phase(row: HostRow) -> Mapping[OutagePhase, object]:
     return {outage.phase: (outage.sort_key, row.key) for outage in reversed(row.outages)}
 
 
-def _place_by_problem(row: HostRow) -> Mapping[_ProblemKey, object]:
-    return {(problem.kind, problem.subject): (problem.rank, row.urgency) for problem in row.problems}
-
-
-def _place_problem_by_kind(ranked: _RankedProblem) -> Mapping[HostProblemKind, object]:
-    (kind, subject), sort_key = ranked
-    return {kind: (sort_key, subject)}
-
-
-def _place_by_problem_and_outage(row: HostRow) -> Mapping[_ProblemKey, object]:
-    for outage in row.outages:
-        if outage.prediction.obstacle == row.status.alert_key:
-            return {(problem.kind, problem.subject): (outage.sort_key, row.key) for problem in row.problems}
-    return {}
+def _place_needing_attention(row: HostRow) -> Mapping[None, object]:
+    return {None: row.urgency} if row.status.needs_attention else {}

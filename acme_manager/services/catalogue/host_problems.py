@@ -1,4 +1,4 @@
-"""Decides which hosts share an alert, because they have the same problem."""
+"""Finds what is wrong with a host."""
 
 from __future__ import annotations
 
@@ -24,36 +24,43 @@ class HostProblemKind(enum.IntEnum):
     UNVERIFIABLE = enum.auto()
 
 
-class HostProblem(NamedTuple):
-    """A problem of a host. All hosts with the same `kind` and `subject` share an alert, the lowest `rank` first."""
+class HostFacts(NamedTuple):
+    """A problem of a host. All hosts with the same `kind` and `details` share an alert, the lowest `rank` first."""
 
+    host: HostStatus
     kind: HostProblemKind
-    subject: tuple[str, ...] = ()
+    details: tuple[str, ...] = ()
     rank: float = 0.0
+    certificate_key: str = ""
 
 
-def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
+def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
     """Yield the problems of a host that cause alerts."""
     if host.doubled:
-        yield HostProblem(HostProblemKind.DUPLICATED, (host.alert_key,))
+        yield HostFacts(host, HostProblemKind.DUPLICATED, (host.alert_key,))
     for crl in host.expiring_crls:
-        yield HostProblem(HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
+        yield HostFacts(host, HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
     # A disconnected host keeps its alert after a week, because the end of that alert would announce a recovery.
     if host.disconnected_at and host.has_managed_certificates:
-        yield HostProblem(HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
+        yield HostFacts(host, HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
     elif host.silent and host.has_managed_certificates:
-        yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
-    if host.silent and not host.failed_verifications:
-        return
+        yield HostFacts(host, HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+    if not host.silent or host.failed_verifications:
+        yield from _iter_reported_problems(host)
+
+
+def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
     deployments = host.problem_deployments
     if deployments:
-        subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
-        subject += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
+        details = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
+        details += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
         worst_rank = min(deployment.severity.rank for deployment in deployments)
-        yield HostProblem(HostProblemKind.OUTDATED, subject, worst_rank)
+        for deployment in deployments:
+            yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key)
     for deployment in host.deleted:
-        yield HostProblem(HostProblemKind.DELETED, (host.alert_key, deployment.id.key), deployment.severity.rank)
+        key = deployment.id.key
+        yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)
     if host.undone:  # hosts with one configuration have the same mistakes
-        yield HostProblem(HostProblemKind.MANUAL_STEPS, tuple(host.undone[:MAX_REASONS_PER_ALERT]))
+        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(host.undone[:MAX_REASONS_PER_ALERT]))
     if host.unverifiable_certificates:
-        yield HostProblem(HostProblemKind.UNVERIFIABLE)
+        yield HostFacts(host, HostProblemKind.UNVERIFIABLE)

@@ -96,13 +96,6 @@ class HostCatalogue:
         report = self._reports.all_reports().get(f"{owner}/{name}")
         return None if report is None else self._evaluator.evaluate_host(report, access)
 
-    async def list_hosts_needing_attention(self, access: CertificateAccessFilter) -> Sequence[HostStatus]:
-        """Return all visible hosts that need attention. Thousands of healthy hosts don't slow this down."""
-        index = await self.get_index(access)
-        rows = [*index.by_state.get(HostState.ATTENTION), *index.by_state.get(HostState.OFFLINE)]
-        rows.sort(key=lambda row: row.urgency)
-        return [row.status for row in rows if row.status.needs_attention]
-
     async def query_deployments(
         self, certificate_id: CertificateId, *, offset: int = 0, limit: int | None = 50, after: SortKey | None = None
     ) -> DeploymentPage:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from operator import attrgetter
@@ -11,7 +10,6 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
@@ -24,7 +22,6 @@ from acme_manager.domain.endpoints.state import (
 )
 from acme_manager.domain.endpoints.status import (
     EndpointStatus,
-    build_endpoint_alert,
     build_endpoint_alert_key,
     build_endpoint_reason,
     evaluate_endpoint,
@@ -184,18 +181,6 @@ class EndpointRegistry:
         """Return the statuses of the visible endpoints that have a problem."""
         statuses = CooperativeIterator(self._iter_statuses(sorted(self._problems), self._deps.clock.now()))
         return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
-
-    async def build_alerts(self, access: CertificateAccessFilter) -> Mapping[str, Sequence[Alert]]:
-        """Return the alerts of the visible endpoints by owner: one alert for each kind of problem."""
-        now = self._deps.clock.now()
-        groups = defaultdict[tuple[str, str], list[EndpointStatus]](list)
-        async for status in CooperativeIterator(await self.list_problem_statuses(access)):
-            for code in {reason.code for reason in status.health.reasons}:
-                groups[status.endpoint.owner, code].append(status)
-        alerts_by_owner = defaultdict[str, list[Alert]](list)
-        async for owner, code in CooperativeIterator(sorted(groups)):
-            alerts_by_owner[owner].append(build_endpoint_alert(code, groups[owner, code], now))
-        return alerts_by_owner
 
     async def list_unverified_alert_keys(self) -> set[str]:
         """Return the keys of alerts that may be missing only because an endpoint has no result yet."""

@@ -42,10 +42,12 @@ from acme_manager.domain.notifications.schedule import (
     prune_lagging_targets,
     track_active_alerts,
 )
+from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.renewal.plan import get_validity_period
-from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot
-from acme_manager.services.alerts.audience import OwnerFilter
+from acme_manager.services.alerts.alerts import AlertCollector
+from acme_manager.services.alerts.notified_alerts import select_notified_alerts
+from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.server_url import server_url
 from acme_manager.services.alerts.system import (
     NO_LEADER_ALERT_KEY,
@@ -134,12 +136,12 @@ class NotificationDispatcher:
         # Listed before the alerts are computed, so that a check which ends in between can't resolve an alert.
         hidden_keys = await self.alerts.endpoints.list_unverified_alert_keys()
         hidden_keys.update(self.alerts.node_alerts.list_all_keys())
-        snapshot = await self.alerts.take_snapshot()
-        await self.silencer.end_exceeded_silences(snapshot)
+        problems = await self.alerts.list_all_problems()
+        await self.silencer.end_exceeded_silences(problems)
         async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name
             states[name], outgoing[name] = await self._plan_messages_for_receiver(
-                snapshot, receiver, self._states.get(name), hidden_keys
+                problems, receiver, self._states.get(name), hidden_keys
             )
         await self._store_states(states)
         for _, message in outgoing[_AUDIT_LOG_RECEIVER.name]:
@@ -154,7 +156,7 @@ class NotificationDispatcher:
 
     async def _plan_messages_for_receiver(
         self,
-        snapshot: AlertSnapshot,
+        problems: ProblemList,
         receiver: NotificationReceiver,
         previous: NotificationState | None,
         hidden_keys: Container[str],
@@ -168,7 +170,11 @@ class NotificationDispatcher:
         owner_filter = functools.cache(NamePatternMatcher(receiver.owners).matches_name) if receiver.owners else None
         incidents = self.notifier.is_incident_receiver(receiver)
         is_dismissed = self.alerts.hosts.is_alert_of_dismissed_host
-        alerts = await self.alerts.compute_alerts(snapshot, owner_filter)
+        silences = () if receiver is _AUDIT_LOG_RECEIVER else self.silencer.list_silences_of_receiver(owner_filter)
+        notified = await select_notified_alerts(problems, owner_filter, _list_sent_keys(state), silences)
+        alerts = notified.alerts
+        if self.context.cluster.get_data_format() < formats.ALERT_PARTS:
+            alerts = {key: replace(alert, parts=()) for key, alert in alerts.items()}
         if owner_filter is None:
             state = merge_states_from_other_nodes(
                 state, self._published_leaderless_states(receiver), unix_now, is_leader=True
@@ -180,13 +186,13 @@ class NotificationDispatcher:
         selected = _select_alerts_by_severity(alerts, receiver, state)
         state = prune_lagging_targets(
             track_active_alerts(
-                state, selected, unix_now, receiver.after, hidden_keys if snapshot.is_complete else state.problems
+                state, selected, unix_now, receiver.after, hidden_keys if problems.is_complete else state.problems
             )
         )
         if calendar.describe_restriction_at(current_time) is not None:
             return state, ()
-        if receiver is not _AUDIT_LOG_RECEIVER:  # a silenced alert stays tracked, so it is not reported as resolved
-            selected = await self.silencer.drop_silenced_alerts(selected, snapshot, owner_filter)
+        # A silenced alert stays tracked, so it is not reported as resolved.
+        selected = {key: alert for key, alert in selected.items() if key not in notified.silenced_keys}
         outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
             messages = list_due_notifications(
@@ -335,8 +341,13 @@ def _select_alerts_by_severity(
     """Return the alerts that are severe enough for a receiver. An alert that was sent stays until it is resolved."""
     if receiver.min_severity != CRITICAL_ONLY:
         return alerts
-    sent_keys = {key for key, tracked in state.problems.items() if tracked.tried and not tracked.over}
+    sent_keys = _list_sent_keys(state)
     return {key: alert for key, alert in alerts.items() if alert.severity is Severity.BAD or key in sent_keys}
+
+
+def _list_sent_keys(state: NotificationState) -> set[str]:
+    """Return the keys of the alerts that were sent, and not resolved yet."""
+    return {key for key, tracked in state.problems.items() if tracked.tried and not tracked.over}
 
 
 def _quiet_hours_calendar(receiver: NotificationReceiver) -> RenewalCalendar:

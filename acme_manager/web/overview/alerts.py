@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from itertools import takewhile
+from itertools import filterfalse, takewhile
 from operator import itemgetter
 from typing import Any
 
@@ -15,14 +15,12 @@ from msgspec.structs import replace
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
-    VisibleAlert,
     VisibleAlerts,
-    build_group_page_url,
     can_be_fixed_by_renewal,
     compute_alert_id,
     find_certificate_to_restore,
-    find_group_outage_time,
     find_issuer_to_leave,
+    is_about_certificates,
     needs_another_issuer,
     rank_alert_urgency,
 )
@@ -44,9 +42,12 @@ from acme_manager.domain.certificates.titles import (
     build_page_url,
 )
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.problems.active_alert import ActiveAlert
+from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED
+from acme_manager.services.alerts.certificate_alerts import get_certificate_group
 from acme_manager.services.alerts.grouping import CertificateProblemGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificates.form_helpers import build_retry_request_url
@@ -92,51 +93,55 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
     alert: Alert | None = None
     group: CertificateProblemGroup | None = None
     history: FailureHistory | None = None
+    consequences: Sequence[ActiveAlert] = ()
+    who_can_fix: str = ""
 
 
 async def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRow]:
     """Return the most urgent alerts and certificate groups: confirmed outages first, then the earliest outage."""
     rank = partial(rank_alert_urgency, forecast=visible.forecast)
-    listed: list[VisibleAlert] = [
-        *await _summarize_frequent_alerts(visible.alerts, visible.forecast),
-        *sorted(visible.groups, key=rank)[:MAX_LISTED_GROUPS],
+    listed: list[ActiveAlert] = [
+        *await _summarize_frequent_alerts(filterfalse(is_about_certificates, visible.alerts), visible.forecast),
+        *sorted(filter(is_about_certificates, visible.alerts), key=rank)[:MAX_LISTED_GROUPS],
     ]
     silences = await find_silences_by_alert_id(viewer, visible)
-    return [await _build_row(viewer, alert, visible.forecast, silences) for alert in sorted(listed, key=rank)]
+    return [await _build_row(viewer, alert, silences) for alert in sorted(listed, key=rank)]
 
 
-async def _build_row(
-    viewer: Viewer, alert: VisibleAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
-) -> AlertRow:
-    if isinstance(alert, Alert):
-        row = _build_alert_row(viewer, alert)
-    else:
-        row = _build_group_row(viewer, alert, find_group_outage_time(alert, forecast))
+async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, Silence]) -> AlertRow:
+    group = get_certificate_group(alert.roots)
+    row = _build_alert_row(viewer, alert.summary) if group is None else _build_group_row(viewer, group, alert.summary)
     alert_id = compute_alert_id(alert)
     silence = silences.get(alert_id)
     actions = list(row.actions)
     if viewer.session is not None:
         issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
-            actions.insert(0, _build_move_action(alert, issuer))
+            actions.insert(0, _build_move_action(group, issuer))
         if can_silence_alert(viewer, alert) and not row.key.endswith(_SUMMARY_KEY_SUFFIX):
             actions.append(AlertAction("Silence…", build_page_url("alert-silence", id=alert_id)))
-    return replace(row, actions=actions, silenced_until=silence.expires_at if silence else None)
+    return replace(
+        row,
+        actions=actions,
+        silenced_until=silence.expires_at if silence else None,
+        consequences=alert.consequences,
+        who_can_fix=alert.who_can_fix,
+    )
 
 
-def _build_move_action(alert: VisibleAlert, issuer: str) -> AlertAction:
-    if isinstance(alert, Alert):
+def _build_move_action(group: CertificateProblemGroup | None, issuer: str) -> AlertAction:
+    if group is None:
         selection = {"issuers": issuer}
     else:
-        selection = {"serials": ",".join(case.about.serial for case in alert.certificate_cases)}
+        selection = {"serials": ",".join(case.about.serial for case in group.certificate_cases)}
     return AlertAction("Move to another issuer…", "operation-new", {"kind": "move", **selection})
 
 
-async def _summarize_frequent_alerts(alerts: Sequence[Alert], forecast: OutageForecast) -> list[Alert]:
+async def _summarize_frequent_alerts(alerts: Iterable[ActiveAlert], forecast: OutageForecast) -> list[ActiveAlert]:
     """Return the most urgent alerts of each kind, and a summary of the others, so that no kind hides another kind."""
-    ranked_by_kind = defaultdict[str, list[tuple[tuple[bool, float, int], Alert]]](list)
+    ranked_by_kind = defaultdict[str, list[tuple[tuple[bool, float, int], ActiveAlert]]](list)
     async for alert in CooperativeIterator(alerts):
-        kind = alert.key.partition(" ")[0]
+        kind = alert.summary.key.partition(" ")[0]
         ranked_by_kind[kind].append((rank_alert_urgency(alert, forecast), alert))
     listed = []
     for kind, ranked in ranked_by_kind.items():
@@ -148,19 +153,20 @@ async def _summarize_frequent_alerts(alerts: Sequence[Alert], forecast: OutageFo
     return listed
 
 
-def _build_summary_alert(kind: str, alerts: Sequence[Alert]) -> Alert:
-    most_urgent = alerts[0]
-    has_common_page = len({alert.page for alert in alerts}) == 1
+def _build_summary_alert(kind: str, alerts: Sequence[ActiveAlert]) -> ActiveAlert:
+    most_urgent = alerts[0].summary
+    has_common_page = len({alert.summary.page for alert in alerts}) == 1
     description = _ALERT_KIND_NAMES.get(kind, f"alerts such as: {most_urgent.title}")
-    return Alert(
+    remainder = Problem(
         key=kind + _SUMMARY_KEY_SUFFIX,
+        code="",
         severity=worst_severity({alert.severity for alert in alerts}),
         title=f"{len(alerts):,} more {description}",
         detail="" if has_common_page else "To see all alerts, run `acme-manager alert list`.",
-        by=most_urgent.by,
-        page=most_urgent.page if has_common_page else "",
-        action=most_urgent.action,
+        outage_at=most_urgent.by,
+        fix=Fix(most_urgent.page if has_common_page else "", most_urgent.action),
     )
+    return ActiveAlert(roots=[remainder], reader=alerts[0].reader, at=alerts[0].at)
 
 
 def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
@@ -184,8 +190,8 @@ def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     )
 
 
-def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertRow:
-    link = build_group_page_url(group)
+def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, summary: Alert) -> AlertRow:
+    link = summary.page
     if group.count == 1:
         actions = list(_list_certificate_actions(viewer, group))
     else:
@@ -212,8 +218,8 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
         actions.append(AlertAction("Troubleshooting", group.condition.runbook_link))
     return AlertRow(
         key=group.first.id.key,
-        severity=group.condition.severity,
-        outage_at=outage_at,
+        severity=summary.severity,
+        outage_at=summary.by,
         link=link,
         actions=actions,
         explanation=explanation,

@@ -12,11 +12,12 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
     FirstPredictedOutage,
     VisibleAlerts,
-    build_overview_for_grouping,
+    collect_all_visible_alerts,
     collect_visible_alerts,
     compute_overall_severity,
     dismiss_failed_requests,
     explain_first_outage,
+    is_about_certificates,
     list_unfinished_operations,
     remember_alert_count,
 )
@@ -44,7 +45,6 @@ from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
-    group_overview_problems,
 )
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
@@ -108,7 +108,7 @@ async def show_overview_page() -> Response:
         key_figures=await _build_key_figures(viewer, overview, visible),
         listed_alerts=remember_alert_count(viewer, visible),
         alert_rows=await build_alert_rows(viewer, visible),
-        unlisted_alert_count=len(visible.groups[MAX_LISTED_GROUPS:]),
+        unlisted_alert_count=max(0, sum(map(is_about_certificates, visible.alerts)) - MAX_LISTED_GROUPS),
         silences=[(silence, can_manage_silences(viewer, silence.owner)) for silence in list_visible_silences(viewer)],
         expiry=expiry,
         chart=ExpiryChart(expiry),
@@ -253,7 +253,7 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
 
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
     """Return all cases with the same problem as a certificate or failed request."""
-    groups = group_overview_problems(await build_overview_for_grouping(viewer))
+    groups = (await collect_all_visible_alerts(viewer)).list_certificate_groups()
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
 
 
@@ -267,11 +267,11 @@ async def _build_overview_json(
         "seen": overview.seen,
         "counts": overview.counts,
         "outage": vars(outage) if outage else None,
-        "troubles": visible.alerts,
+        "troubles": [alert.summary for alert in visible.alerts if not is_about_certificates(alert)],
         "wrong_total": overview.problem_count,
         "wrong": [
             {"certificates": [case.id for case in group.cases], "condition": group.condition}
-            for group in visible.groups
+            for group in visible.list_certificate_groups()
         ],
         "fleet": HeatmapLayout(overview.total),
         "ahead": MAX_HEATMAP_DAYS_AHEAD,

@@ -34,6 +34,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
 from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import MovableClock
 
 WWW = "www.example.com"
@@ -255,9 +256,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             assert problem.condition.code is ConditionCode.REVOKED
             assert problem.condition.advice.startswith(case.advice)
             (alert,) = (
-                await services.alerts.collector.compute_alerts(
-                    await services.alerts.collector.take_snapshot(), lambda owner: owner == "alice"
-                )
+                await compute_notified_alerts(services.alerts.collector, lambda owner: owner == "alice")
             ).values()
             assert "revoked" in alert.title
 

@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 
 REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test"
 MX = CertificateId("shop", name="mx")
@@ -113,7 +114,7 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         report_current_version(cli, "mx1")
         await cli.run("certificate revoke shop/mx --yes")
         collector = cli.scene.services.alerts.collector
-        (alert,) = (await collector.compute_alerts(await collector.take_snapshot(), "shop".__eq__)).values()
+        (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
         assert (alert.title, alert.deleted) == ("mx1 serves the revoked certificate mx", "")
         assert alert.detail == get_runbook_entry("revoked_in_use").advice
         assert "restore" not in str(await cli.json("host show mx1"))
@@ -147,7 +148,7 @@ async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affe
             installed = attrs.evolve(current, served=served, installed_at=format_rfc3339(now))
             services.activity.reports.accept_report("shop", AgentHostReport(host="mx1", certificates=(installed,)))
             collector = services.alerts.collector
-            (alert,) = (await collector.compute_alerts(await collector.take_snapshot(), "shop".__eq__)).values()
+            (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
             return alert
 
         expires_at = now + timedelta(days=20)

@@ -70,5 +70,5 @@ async def test_silence_ends_when_another_zone_fails():
         silencer = api.services.silencer
         for zone, is_silenced in ((ZONES[0], True), (ZONES[1], False)):
             record_order(api, zone, ok=False)
-            await silencer.end_exceeded_silences(await silencer.alerts.take_snapshot())
+            await silencer.end_exceeded_silences(await api.services.alerts.collector.list_all_problems())
             assert bool(await send(api, "GET /silences", 200)) is is_silenced

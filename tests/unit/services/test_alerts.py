@@ -13,6 +13,7 @@ from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world
 
 
@@ -27,10 +28,8 @@ async def failing(world: World, domain: str, **state: object) -> None:
 
 
 async def alert_titles(world: World, owner: str = "") -> Mapping[str, str]:
-    seen = await world.services.alerts.collector.take_snapshot()
-    assert seen.is_complete
-    alerts = await world.services.alerts.collector.compute_alerts(
-        seen, (lambda candidate_owner: candidate_owner == owner) if owner else None
+    alerts = await compute_notified_alerts(
+        world.services.alerts.collector, (lambda candidate_owner: candidate_owner == owner) if owner else None
     )
     return {key: alert.title for key, alert in alerts.items()}
 
@@ -45,9 +44,9 @@ async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
                 await failing(world, name, error="wrong password", cause="credentials")
             await failing(world, "passes.test", error="a timeout", cause="timeout", cure="another_ca", failures=2)
             assert await alert_titles(world) == {
-                "certificates renewal test shop.test": "2 certificates in shop.test: the renewal is failing",
-                "certificates renewal test other.test": "c.other.test: the renewal is failing",
-                "certificates credentials test": "2 certificates: the renewal is failing",
+                "certificates renewal test shop.test": "Renewal failed: a.shop.test, b.shop.test",
+                "certificates renewal test other.test": "Renewal failed: c.other.test",
+                "certificates credentials test": "Renewal failed: d.x.test, e.y.test",
             }
             assert await alert_titles(world, "alice") == await alert_titles(world)
             assert await alert_titles(world, "bob") == {}
@@ -61,9 +60,9 @@ async def test_revoked_certificate_is_reported_as_revoked_while_its_renewal_fail
             await failing(world, "b.shop.test", cause="credentials")
             await failing(world, "c.other.test", ari=revocation, cause="ca_unavailable", cure="another_ca")
             assert await alert_titles(world) == {
-                "certificates revoked test shop.test": "a.shop.test: revoked",
-                "certificates credentials test": "b.shop.test: the renewal is failing",
-                "certificates revoked test other.test": "c.other.test: revoked",
+                "certificates revoked test shop.test": "Revoked: a.shop.test",
+                "certificates credentials test": "Renewal failed: b.shop.test",
+                "certificates revoked test other.test": "Revoked: c.other.test",
             }
 
 
@@ -74,7 +73,7 @@ async def test_only_expired_certificates_are_reported_as_expired() -> None:
                 await failing(world, name)
             first = world.state.certificates.records()[0]
             world.state.publish_certificate(replace(first, expires=format_go_time(NOW - timedelta(hours=1))))
-            title = f"{first.domain}: expired, and 2 more with other problems"
+            title = f"Expired: {first.domain} (2 more affected)"
             assert await alert_titles(world) == {"certificates renewal test shop.test": title}
 
 
@@ -86,11 +85,7 @@ async def test_notification_about_expired_certificates_begins_with_a_noun() -> N
                 world.state.publish_certificate(
                     replace(stored.certificate, expires=format_go_time(NOW - timedelta(hours=1)))
                 )
-                (alert,) = (
-                    await world.services.alerts.collector.compute_alerts(
-                        await world.services.alerts.collector.take_snapshot(), None
-                    )
-                ).values()
+                (alert,) = (await compute_notified_alerts(world.services.alerts.collector, None)).values()
                 assert alert.detail.startswith(f"{beginning} expired.")
 
 
@@ -101,13 +96,11 @@ async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
             await failing(world, "b.shop.test", error="no host b.shop.test", cause="challenge")
             await failing(world, "c.other.test", error="no host c.other.test", cause="challenge")
             await failing(world, "d.shop.test", error="it is forbidden", cause="rejected")
-            alerts = await world.services.alerts.collector.compute_alerts(
-                await world.services.alerts.collector.take_snapshot(), None
-            )
+            alerts = await compute_notified_alerts(world.services.alerts.collector, None)
             shop, other = (alerts[f"certificates renewal test {zone}"] for zone in ("shop.test", "other.test"))
             assert "Certificates from test: a.shop.test, b.shop.test" in shop.detail
-            assert "Certificates from test: d.shop.test" in shop.detail
-            assert (shop.cause, other.cause) == ("", "challenge test no host …")
+            assert "Renewal failed: d.shop.test" in shop.detail
+            assert shop.cause != other.cause, "a merged notification would lose the second cause"
 
 
 async def test_stalled_ca_is_notified_although_its_health_check_passes():
@@ -115,11 +108,7 @@ async def test_stalled_ca_is_notified_although_its_health_check_passes():
     async with open_world() as world:
         with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             await failing(world, "a.test", error="the CA is still validating the names", **stalled)
-            (alert,) = (
-                await world.services.alerts.collector.compute_alerts(
-                    await world.services.alerts.collector.take_snapshot(), None
-                )
-            ).values()
+            (alert,) = (await compute_notified_alerts(world.services.alerts.collector, None)).values()
             assert "`fallback`" in alert.detail
             assert alert.runbook_key == "CA stalled"
 
@@ -135,7 +124,7 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
             assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}
             # As during a migration away from that CA.
             world.state.publish_certificate(world.state.certificates.records()[1].with_renewal_issuer("bare"))
-            assert (await alert_titles(world))["certificates account bare"] == "b.test: the renewal is failing"
+            assert (await alert_titles(world))["certificates account bare"] == "Renewal failed: b.test"
 
 
 async def test_expiring_token_raises_no_alert_once_replaced() -> None:
@@ -145,9 +134,7 @@ async def test_expiring_token_raises_no_alert_once_replaced() -> None:
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
             assert await alert_titles(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
-            alerts = await world.services.alerts.collector.compute_alerts(
-                await world.services.alerts.collector.take_snapshot(), None
-            )
+            alerts = await compute_notified_alerts(world.services.alerts.collector, None)
             assert "requests with token old (Kim's laptop) are rejected" in alerts["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
             assert await alert_titles(world) == {}

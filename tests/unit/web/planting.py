@@ -14,13 +14,11 @@ import attrs
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.actions.alerts import compute_alert_id
 from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.config.stored_issuer import IssuerParams
 from acme_manager.domain.access.token import Scope, Token, hash_secret
-from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import create_csr, csr_to_pem, key_to_pem
@@ -92,7 +90,7 @@ class OwnerData:
             "operation": "1",
             "seen": str(extract_discovery_fields(self.stranger)["certificate"]),
             "endpoint": self.endpoint.id,
-            "alert": compute_alert_id(Alert(key=host_key, severity=Severity.WARN, title="")),
+            "alert": compute_subject_digest(host_key),
         }
 
     @property

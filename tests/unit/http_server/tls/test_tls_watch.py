@@ -17,6 +17,7 @@ from acme_manager.services.alerts.system import compute_system_alerts
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api
 from tests.unit.http_server.tls.server_certificates import issue_server_certificate
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import World, open_world
 
 ON = TlsConfig(secret=bytes(32))
@@ -96,7 +97,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         assert "The server still accepts requests without TLS" in get_alert_titles(api.world)
         with api.world.services.catalogue.certificates.watch_state(), api.world.services.activity.reports.subscribed():
             needs = api.world.services.alerts.collector
-            assert await needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
+            assert await compute_notified_alerts(needs, None) == {}, "people are at it"
 
 
 async def test_login_page_explains_browser_certificate_warning() -> None:

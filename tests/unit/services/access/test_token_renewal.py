@@ -12,6 +12,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from acme_manager.services.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import NOW, MovableClock, World, open_world, token_params
 
 DAY = timedelta(days=1)
@@ -20,9 +21,7 @@ RENEWABLE = token_params(duration="90d", renewable_for="1y")
 
 async def token_alerts(world: World) -> list[Alert]:
     """Return the token alerts that administrators are notified of."""
-    alerts = await world.services.alerts.collector.compute_alerts(
-        await world.services.alerts.collector.take_snapshot(), None
-    )
+    alerts = await compute_notified_alerts(world.services.alerts.collector, None)
     return [alert for alert in alerts.values() if alert.key.startswith("token ")]
 
 

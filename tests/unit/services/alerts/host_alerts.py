@@ -1,18 +1,25 @@
-"""Computes the alerts of hosts without an index."""
+"""Computes the alerts of hosts without a node."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import UTC, datetime
 
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.forecast import NEVER, OutageForecast
-from acme_manager.services.alerts.host_alerts import build_host_alert, group_host_problems
+from acme_manager.domain.problems.visibility import Reader
+from acme_manager.services.alerts.host_alerts import limit_host_alerts, list_problems_of_host
+from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.catalogue.host_status import HostStatus
+from acme_manager.services.catalogue.hosts import HostCatalogue
 
-EMPTY_FORECAST = OutageForecast(at=0.0, next_start=NEVER)
+
+async def list_hosts_needing_attention(hosts: HostCatalogue) -> list[HostStatus]:
+    return [row.status for row in (await hosts.get_index(ALL_CERTIFICATES)).list_rows_needing_attention()]
 
 
-def compute_host_alerts(hosts: Iterable[HostStatus], forecast: OutageForecast = EMPTY_FORECAST) -> list[Alert]:
-    """Return an alert for each problem of these hosts, the most severe first."""
-    alerts = [build_host_alert(group, forecast) for group in group_host_problems(hosts)]
-    return sorted(alerts, key=lambda alert: alert.severity.rank)
+async def compute_host_alerts(hosts: Iterable[HostStatus]) -> list[Alert]:
+    """Return an administrator's alerts about these hosts, without a forecast, the most severe first."""
+    problems = [problem for host in hosts for problem in list_problems_of_host(host, None)]
+    alerts = await ProblemList(problems, datetime.fromtimestamp(0, UTC)).build_alerts(Reader())
+    return sorted((alert.summary for alert in limit_host_alerts(alerts)), key=lambda alert: alert.severity.rank)

@@ -14,6 +14,7 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.services.activity.host_report_record import decode_host_report, encode_host_report
 from tests.unit.api.cluster.forecasts import api, clock, forecast, read_days_until_outage
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import administrator
 
@@ -35,7 +36,7 @@ def report(api, *crls, host="gate", **options):
 
 async def crl_alerts(api, owner=None):
     alerts = api.services.alerts.collector
-    active_alerts = await alerts.compute_alerts(await alerts.take_snapshot(), owner and owner.__eq__)
+    active_alerts = await compute_notified_alerts(alerts, owner and owner.__eq__)
     return [alert for alert in active_alerts.values() if " CRL " in alert.key]
 
 

@@ -29,6 +29,7 @@ from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.domain.discovery.samples import make_certificate
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.discovery.reports import build_report
 from tests.unit.services.notifications.scene import Ring
 from tests.unit.services.world import MovableClock
@@ -166,7 +167,7 @@ class Fleet:
 
     async def list_notified(self, owner: str = ""):
         collector = self.api.services.alerts.collector
-        alerts = await collector.compute_alerts(await collector.take_snapshot(), owner.__eq__ if owner else None)
+        alerts = await compute_notified_alerts(collector, owner.__eq__ if owner else None)
         return list(alerts.values())
 
 

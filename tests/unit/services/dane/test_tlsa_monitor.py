@@ -23,6 +23,7 @@ from acme_manager.domain.dane import (
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import open_api
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.util.sample_chain import INTERMEDIATE, LEAF, ROOT
 from tests.unit.web.browser import administrator, owner
@@ -94,7 +95,7 @@ class MailServer:
         alerts = self.api.services.alerts.collector
         return {
             alert.title: alert.detail
-            for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
+            for alert in (await compute_notified_alerts(alerts, None)).values()
             if "TLSA" in alert.key
         }
 

@@ -26,6 +26,7 @@ from acme_manager.services.discovery import inventory as room
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from tests.fakes.storage import MemoryStorage
 from tests.unit.domain.discovery.samples import END, LEAF, make_certificate
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.discovery.reports import build_report
 from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
@@ -239,7 +240,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             await seen.refresh_notifications()
             return [
                 alert.title
-                for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
+                for alert in (await compute_notified_alerts(alerts, None)).values()
                 if "discovered" in alert.title
             ]
 
@@ -267,9 +268,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             scanned = clock.at
             clock.at += timedelta(days=1)  # they may have been renewed since
             [ending] = [
-                alert
-                for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
-                if "discovered" in alert.title
+                alert for alert in (await compute_notified_alerts(alerts, None)).values() if "discovered" in alert.title
             ]
             assert f"Found by nmap on {scanned:%-d %b}: " in ending.detail
             clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody

@@ -21,6 +21,7 @@ from acme_manager.tls_probe.starttls import TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import MovableClock
 
 ROOT = make_ca("Root")
@@ -80,7 +81,7 @@ class Monitor:
 
     async def list_notified_alerts(self, owner: str = "alice") -> list[Alert]:
         collector = self.api.services.alerts.collector
-        return list((await collector.compute_alerts(await collector.take_snapshot(), owner.__eq__)).values())
+        return list((await compute_notified_alerts(collector, owner.__eq__)).values())
 
 
 @asynccontextmanager

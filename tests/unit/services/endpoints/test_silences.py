@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 
+from acme_manager.services.alerts.notified_alerts import select_notified_alerts
 from tests.unit.api.audit.helpers import audited
 from tests.unit.services.endpoints.monitoring import SHOP, Monitor, issue_chain, open_monitor
 from tests.unit.services.world import NOW
@@ -21,11 +22,12 @@ async def add_expiring_endpoint(monitor: Monitor, port: int, days_left: int) -> 
 async def assert_silenced(monitor: Monitor, *, expected: bool) -> None:
     """Check the owner's receivers, the list of silences and the alert."""
     silencer = monitor.api.services.silencer
-    snapshot = await silencer.alerts.take_snapshot()
-    await silencer.end_exceeded_silences(snapshot)
-    (alert,) = await monitor.list_notified_alerts()
-    notified = await silencer.drop_silenced_alerts({alert.key: alert}, snapshot, "alice".__eq__)
-    assert (not notified) is expected
+    problems = await monitor.api.services.alerts.collector.list_all_problems()
+    await silencer.end_exceeded_silences(problems)
+    silences = silencer.list_silences_of_receiver("alice".__eq__)
+    notified = await select_notified_alerts(problems, "alice".__eq__, silences=silences)
+    (key,) = notified.alerts
+    assert (key in notified.silenced_keys) is expected
     assert bool(await monitor.send("GET", "silences")) is expected
     (listed,) = await monitor.send("GET", f"alerts?q={SHOP}")
     assert bool(listed["silenced_until"]) is expected

@@ -28,6 +28,7 @@ from acme_manager.services.health.monitors import (
 )
 from acme_manager.storage.login import SecretIdValidity
 from tests.fakes.single_node import SingleNode
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import NOW, FixedClock, open_world, settings_with
 
 
@@ -148,11 +149,7 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         }
         others = compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=False)
         assert not [alert for alert in others if alert.key.startswith("log")]
-        messages = (
-            await world.services.alerts.collector.compute_alerts(
-                await world.services.alerts.collector.take_snapshot(), None
-            )
-        ).values()
+        messages = (await compute_notified_alerts(world.services.alerts.collector, None)).values()
         assert [alert.title for alert in messages if alert.key.startswith("log")] == [persistent_title]
 
 

@@ -30,7 +30,7 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
             site.clock.at = NOW + timedelta(days=100 - days_left)
             await site.after(dispatcher, minutes=1)
             await site.after(dispatcher, hours=2)
-            return [body for body in site.box.post_bodies if "manual renewal is due" in body]
+            return [body for body in site.box.post_bodies if "Manual renewal due" in body]
 
         await buy(site.world, "shop", 100, renewal_note="Order 4711 in the portal")
         await buy(site.world, "mail", 100, renewal_note="Ask Pat", renewal_days="10")
@@ -66,7 +66,7 @@ async def test_expired_intermediate_is_named_until_a_new_chain_is_imported():
 
 @pytest.mark.parametrize(
     ("leaked_name", "title"),
-    [("shop", "shop: must be replaced manually"), ("copy", "shop: the private key was exposed")],
+    [("shop", "Manual replacement needed: shop"), ("copy", "Key exposed: shop")],
 )
 async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_name, title):
     notifications = []
@@ -79,11 +79,11 @@ async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_
             for _ in range(2):
                 services.clock.at += timedelta(hours=1)
                 await dispatcher.send_due_notifications()
-            return [notification.title for notification in notifications if "shop:" in notification.title]
+            return [notification.title for notification in notifications if ": shop" in notification.title]
 
         await buyer.upload(sign_csr(OWN_CSR, end=NOW + timedelta(days=10)), CA_BUNDLE, OWN_KEY)
         await buyer.upload(sign_csr(OWN_CSR, end=NOW + timedelta(days=200)), CA_BUNDLE, OWN_KEY, name="copy")
-        assert await list_new_titles() == ["shop: a manual renewal is due"]
+        assert await list_new_titles() == ["Manual renewal due: shop"]
         (reminder,) = await buyer.send("GET", "alerts")
         await buyer.send("POST", f"alerts/{reminder['id']}/silence", 201, duration="2d", reason="Ordered")
 

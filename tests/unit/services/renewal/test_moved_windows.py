@@ -22,6 +22,7 @@ from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.util.concurrency import run_in_background
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.world import ALICE, certificate_params
 
@@ -71,11 +72,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
                 assert [notification.title for notification in notifications] == [
                     "Issuer test asks for early renewal of many certificates"
                 ]
-                alert = (
-                    await world.services.alerts.collector.compute_alerts(
-                        await world.services.alerts.collector.take_snapshot(), None
-                    )
-                )["windows of test"]
+                alert = (await compute_notified_alerts(world.services.alerts.collector, None))["windows of test"]
                 assert (alert.link, alert.page) == (
                     "Replace now",
                     "operation-new?kind=replace&ari=on&issuers=test",

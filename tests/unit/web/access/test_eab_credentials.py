@@ -17,6 +17,7 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.web import acme_server as pages
 from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
 from tests.unit.api.world import Api, open_api
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.web.access.helpers import copyable_texts
 from tests.unit.web.browser import Form, administrator, owner
 
@@ -104,9 +105,7 @@ async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
             await client.register(await acme_site.eab(token))
             await client.certificate("www.example.com")
             state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
-            alerts = await services.alerts.collector.compute_alerts(
-                await services.alerts.collector.take_snapshot(), None
-            )
+            alerts = await compute_notified_alerts(services.alerts.collector, None)
             assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
             api = Api(world=acme_site.world, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)

@@ -10,6 +10,7 @@ import pytest
 from acme_manager.domain.alerts.alert import Alert
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import Api, open_api
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import MovableClock
 from tests.unit.web.browser import administrator, owner
 
@@ -24,9 +25,7 @@ async def request(api: Api, username: str, domain: str, **more: Any) -> None:
 
 async def needs(api: Api, *owners: str) -> list[Alert]:
     alert_service = api.services.alerts.collector
-    alerts = await alert_service.compute_alerts(
-        await alert_service.take_snapshot(), (lambda one: one in owners) if owners else None
-    )
+    alerts = await compute_notified_alerts(alert_service, (lambda one: one in owners) if owners else None)
     return [one for one in alerts.values() if one.key.startswith("name ")]
 
 

@@ -34,6 +34,7 @@ from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
@@ -386,7 +387,7 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
 
     async def reported_owners():
         alerts = api.services.alerts.collector
-        alert = (await alerts.compute_alerts(await alerts.take_snapshot(), None)).get("unrestricted CA bare")
+        alert = (await compute_notified_alerts(alerts, None)).get("unrestricted CA bare")
         home_page = (await admin.get()).text
         assert (get_runbook_entry("unrestricted CA").format_title("bare") in home_page) is (alert is not None)
         return re.findall(r"t-\S+ \((\w+)\)", alert.detail) if alert else []

@@ -1,0 +1,94 @@
+"""Selects the alerts that a receiver is notified of, under the keys of the notification history."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import defaultdict
+from collections.abc import Collection, Container, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.silence import Silence, find_covering_silence
+from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import OwnerFilter, Reader
+from acme_manager.services.alerts.problem_list import ProblemList
+from acme_manager.util.concurrency import CooperativeIterator
+
+_MAX_TEXTS_PER_NOTIFICATION = 5
+
+
+class NotifiedAlerts(msgspec.Struct, frozen=True):
+    """A receiver's alerts by key. The alerts with `silenced_keys` stay tracked, but are not sent."""
+
+    alerts: dict[str, Alert]
+    silenced_keys: set[str]
+
+
+async def select_notified_alerts(
+    problems: ProblemList,
+    owner_filter: OwnerFilter | None,
+    sent_keys: Container[str] = (),
+    silences: Collection[Silence] = (),
+) -> NotifiedAlerts:
+    """Return the alerts that need a person: of the owners that match `owner_filter`, or for administrators (None).
+
+    A problem that was sent or silenced before its cause was known, as by an earlier release, stays apart from the
+    cause. So the problem is neither reported as resolved, nor sent again as part of the cause.
+    """
+
+    def is_notified(problem: Problem) -> bool:
+        return problem.needs_person and (not problem.awaits_retry or problem.notification_key in sent_keys)
+
+    def stands_alone(problem: Problem) -> bool:
+        if problem.notification_key in sent_keys:
+            return True
+        subjects = problems.iter_silence_subjects([replace(problem, caused_by="")]) if silences else ()
+        return find_covering_silence(subjects, silences) is not None
+
+    reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
+    alerts_by_key = defaultdict[str, list[ActiveAlert]](list)
+    async for alert in CooperativeIterator(await problems.build_alerts(reader, stands_alone)):
+        if any(map(is_notified, alert.problems)):
+            roots = list(filter(is_notified, alert.roots)) or alert.roots
+            alerts_by_key[roots[0].notification_key].append(dataclasses.replace(alert, roots=roots))
+    notified = NotifiedAlerts({}, set())
+    async for key, alerts in CooperativeIterator(alerts_by_key.items()):
+        notified.alerts[key] = _merge_alerts(key, alerts)
+        members = (problem for alert in alerts for problem in alert.problems if is_notified(problem))
+        if silences and find_covering_silence(problems.iter_silence_subjects(members), silences):
+            notified.silenced_keys.add(key)
+    return notified
+
+
+def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
+    """Return the most severe of the alerts with one notification key, extended by the texts of the other alerts."""
+    first, *others = sorted(alerts, key=lambda alert: alert.severity.rank)
+    paragraphs = [_format_text(first)]
+    listed = others[: _MAX_TEXTS_PER_NOTIFICATION - 1]
+    paragraphs += [f"{alert.summary.title}. {_format_text(alert)}" for alert in listed]
+    if len(others) > len(listed):
+        paragraphs.append(f"Further causes, not listed here: {len(others) - len(listed):,}.")
+    summaries = [alert.summary for alert in alerts]
+    return replace(
+        first.summary,
+        key=key,
+        detail="\n\n".join(paragraphs),
+        since=min((summary.since for summary in summaries if summary.since), default=None),
+        by=min((summary.by for summary in summaries if summary.by), default=None),
+        worse=max((summary.worse for summary in summaries if summary.worse), default=None),
+        parts=tuple(part for summary in summaries for part in summary.parts),
+        cause=" ".join(sorted({alert.hidden_cause or alert.roots[0].group_key for alert in alerts})),
+    )
+
+
+def _format_text(alert: ActiveAlert) -> str:
+    text = f"{alert.summary.detail} {alert.who_can_fix}".strip()
+    if not alert.consequences:
+        return text
+    lines = [f"- {consequence.summary.title}" for consequence in alert.consequences[:MAX_LISTED_CONSEQUENCES]]
+    if len(alert.consequences) > len(lines):
+        lines.append(f"- and {len(alert.consequences) - len(lines):,} more")
+    return "\n".join([text, "", "Consequences:", *lines])
