@@ -11,7 +11,6 @@ from acme_manager.domain.text.sentences import split_off_error
 
 ISSUER_ALERT_PREFIX = "issuer "  # followed by the name of an issuer whose health check fails
 ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
-FAILOVER_SENTENCE_PREFIX = " Until this CA recovers, orders can fail over to: "  # follows the error in that alert
 
 
 class AlertExplanation(msgspec.Struct, frozen=True):
@@ -38,10 +37,6 @@ def explain_alert(alert: Alert) -> AlertExplanation:
     candidates = (entry.alert_advice, entry.user_advice, entry.advice) if entry else ()
     advice = next((text for text in candidates if text and alert.detail.endswith(text)), "")
     detail = alert.detail.removesuffix(advice).strip()
-    if get_failing_issuer(alert):
-        error, failover_prefix, fallbacks = detail.partition(FAILOVER_SENTENCE_PREFIX)
-        cause = f"This issuer can't issue or renew certificates.{failover_prefix}{fallbacks}"
-        return AlertExplanation(cause, error, advice)
     cause, error = split_off_error(detail)
     return AlertExplanation(cause, error, advice)
 

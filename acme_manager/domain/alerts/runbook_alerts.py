@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook import get_runbook_entry, render_advice
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.text.sentences import format_as_sentence
+from acme_manager.domain.text.sentences import append_error, format_as_sentence
 
 
 def build_runbook_alert(
@@ -25,8 +25,10 @@ def build_runbook_alert(
     if it has any.
     """
     entry = get_runbook_entry(runbook_key)
-    advice = entry.user_advice if for_owner and entry.user_advice else entry.alert_advice
-    detail = f"{format_as_sentence(reason)} {advice}".strip()
+    cause = format_as_sentence(reason)
+    if cause and entry.summary:
+        cause = append_error(entry.summary, cause)
+    detail = f"{cause} {render_advice(runbook_key, is_admin=not for_owner)}".strip()
     return Alert(
         key=key,
         severity=severity,

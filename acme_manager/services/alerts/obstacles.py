@@ -149,5 +149,5 @@ def describe_obstacle(key: str) -> Alert:
         detail = f"Give the issuer a `fallback` CA, or higher `limits` if the CA allows them, {IN_CONFIG_FILE_HINT}."
         return Alert(key=key, severity=Severity.WARN, title=title, detail=detail, page="issuers")
     title = "This server can't renew the certificate at the moment"
-    detail = "An administrator can see the cause on the Overview page."
+    detail = "See the alerts on the Overview page."
     return Alert(key=key, severity=Severity.WARN, title=title, detail=detail)

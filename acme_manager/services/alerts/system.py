@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.explanation import FAILOVER_SENTENCE_PREFIX, ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
@@ -24,7 +24,7 @@ from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.text.sentences import format_as_sentence
+from acme_manager.domain.text.sentences import append_error, format_as_sentence
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning
@@ -115,7 +115,7 @@ def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
         )
         return
     runbook_key = "cluster without storage" if isinstance(error, StorageUnavailable) else error.runbook_key or "cluster"
-    detail = f"{format_as_sentence(error)} {_READ_ONLY_MESSAGE}"
+    detail = append_error(_READ_ONLY_MESSAGE, format_as_sentence(error))
     yield Problem(
         key=NO_LEADER_ALERT_KEY,
         code=runbook_key,
@@ -130,9 +130,10 @@ def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
 def _find_unavailable_storage(context: SystemAlertContext) -> Iterator[Problem]:
     error = context.health.latest.get("storage")
     if error:
-        detail = (
-            f"{format_as_sentence(error)} Until storage works again, no certificate can be saved, and server-generated "
-            "private keys can't be downloaded. Only certificates in this node's memory can be downloaded."
+        detail = append_error(
+            "Until storage works again, no certificate can be saved, and server-generated "
+            "private keys can't be downloaded. Only certificates in this node's memory can be downloaded.",
+            format_as_sentence(error),
         )
         denial = context.storage_denial()
         runbook_key = denial.runbook_key if denial else "storage"
@@ -168,7 +169,8 @@ def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
         problem = partial(Problem, subject=subject, names=(name,), fix=Fix("issuers"))
         if not finding.ok:
             code = _issuer_runbook_key(context.settings.issuers.get(name), finding)
-            reason = format_as_sentence(finding.error) + _describe_failover(context, name)
+            summary = f"This issuer can't issue or renew certificates.{_describe_failover(context, name)}"
+            reason = append_error(summary, format_as_sentence(finding.error))
             yield problem(key=ISSUER_ALERT_PREFIX + name, code=code, reason=reason, since=finding.since)
         if finding.warning:
             yield problem(key=ACCOUNT_ALERT_PREFIX + name, code=finding.warning_key, reason=finding.warning)
@@ -179,7 +181,7 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
     can_store_parts = context.cluster.get_data_format() >= formats.ALERT_PARTS
     for name, failures in context.dns_status.find_blocking_failures().items():
         status = max(failures.values(), key=lambda failure: failure.at)
-        reason = f"The last {status.source} failed for {status.domain}: {status.error}"
+        reason = append_error(f"The last {status.source} failed for {status.domain}.", status.error)
         if len(failures) > 1:
             zones = (zone or failure.domain for zone, failure in failures.items())
             reason = f"Failed zones: {format_truncated_name_list(zones, len(failures))}. {reason}"
@@ -201,7 +203,7 @@ def _describe_failover(context: SystemAlertContext, issuer: str) -> str:
         return ""
     findings = context.issuer_findings.all()
     healthy = [name for name in config.fallback if name in findings and findings[name].ok]
-    return f"{FAILOVER_SENTENCE_PREFIX}{', then '.join(healthy)}." if healthy else ""
+    return f" Until this CA recovers, orders can fail over to: {', then '.join(healthy)}." if healthy else ""
 
 
 def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerHealth) -> str:

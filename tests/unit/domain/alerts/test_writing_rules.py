@@ -9,8 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.explanation import explain_condition
+from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
 from acme_manager.domain.alerts.runbook import load_runbook_entries, render_advice
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.health.condition import (
     BlockingSetting,
     CertificateCondition,
@@ -63,7 +64,7 @@ def conditions() -> list[CertificateCondition]:
 
 
 def test_titles_and_summaries_have_no_setting_names_or_chains_of_colons(conditions):
-    texts = {entry.title for entry in load_runbook_entries().values()}
+    texts = {text for entry in load_runbook_entries().values() for text in (entry.title, entry.summary)}
     texts |= {explain_condition(condition, is_admin=True).cause for condition in conditions}
     assert [text for text in texts if SETTING_NAME.search(text) or text.count(": ") > 1] == []
 
@@ -71,6 +72,12 @@ def test_titles_and_summaries_have_no_setting_names_or_chains_of_colons(conditio
 def test_raw_error_is_kept_whole_in_the_details(conditions):
     errors = {explain_condition(condition, is_admin=True).error for condition in conditions if condition.error}
     assert errors == {RAW_ERROR}
+
+
+def test_alert_starts_with_the_summary_and_folds_the_raw_error():
+    explanation = explain_alert(build_runbook_alert("config.yml", "config.yml", reason="common.ring_keys: too short"))
+    assert explanation.cause == "The previous configuration stays in use."
+    assert explanation.error == "common.ring_keys: too short."
 
 
 def test_administrator_is_never_referred_to_an_administrator(conditions):

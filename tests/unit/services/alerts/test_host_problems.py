@@ -66,7 +66,7 @@ async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: Catal
         )
         alerts = await compute_host_alerts(await list_hosts_needing_attention(shelf.hosts))
         assert [alert.title for alert in alerts] == ["The agent on web-1 needs manual action"] * len(undone)
-        assert all(alert.detail.startswith("a.example: the configuration lists no") for alert in alerts)
+        assert all("its work. Error: a.example: the configuration lists no" in alert.detail for alert in alerts)
 
 
 async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: CatalogueSetup) -> None:

@@ -177,7 +177,7 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
         ):
             findings.record_check(issuer, error)
             (for_owner,) = compute_system_alerts(api.services.alerts.context, {}, sees_all=False, is_admin=False)
-            assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {get_runbook_entry(key).user_advice}"
+            assert for_owner.detail.endswith(f"{str(error)[1:]}. {get_runbook_entry(key).user_advice}")
             async with view.expect_alert(key, issuer):
                 findings.record_check(issuer, None)
         findings.record_check("test", None, chain_defect="the root 'CN=Old' is retired")
