@@ -26,11 +26,12 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.hosts.host_report import NO_LONGER_LISTED_ERROR
 from acme_manager.domain.hosts.verification import is_name_covered
 
 UNCONFIGURED_REASON = "the certificate is no longer in the configuration"
 NO_LONGER_ON_SERVER_REASON = (
-    "the server no longer lists the certificate for this agent: it was deleted or renamed, or the token lost access"
+    f"{NO_LONGER_LISTED_ERROR} for this agent: it was deleted or renamed, or the token lost access"
 )
 _MAX_EXTRA_DELETION_DELAY_SECONDS = 30 * 86400.0  # `delay_before_delete` may have been longer before
 

@@ -23,6 +23,7 @@ MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
 # Part of the protocol: released agents report these three problems only with these words.
+NO_LONGER_LISTED_ERROR = "the server no longer lists the certificate"
 REMOVED_NAME_ERROR = "the certificate no longer has that name"
 MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
 OLDER_VERSION_ERROR = "the server has an older version"

@@ -14,7 +14,7 @@ from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import rate_outage
-from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
@@ -81,6 +81,7 @@ class ActiveAlert:
 def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
     """Return the text of problems with one code. Each placeholder in the title lists the names of all problems."""
     first = problems[0]
+    fix = Fix(first.fix.read_only_page) if first.fix.needs_admin and not reader.is_admin else first.fix
     alert = Alert(key=first.group_key, severity=first.severity, title=first.title, detail=first.reason)
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)
@@ -93,6 +94,6 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
         detail=first.detail or alert.detail,
         since=min((problem.since for problem in problems if problem.since), default=None),
         until=first.until,
-        page=first.fix.page,
-        action="" if first.fix.needs_admin and not reader.is_admin else first.fix.action,
+        page=fix.page,
+        action=fix.action,
     )

@@ -15,12 +15,13 @@ from acme_manager.domain.problems.visibility import Reader, Subject
 class Fix(msgspec.Struct, frozen=True):
     """The page on which a problem is fixed, relative to `/ui/`, and the label of the button that leads there.
 
-    With `needs_admin`, other viewers get a plain link instead of the button.
+    With `needs_admin`, other viewers get a link to `read_only_page` instead of the button.
     """
 
     page: str = ""
     action: str = ""
     needs_admin: bool = False
+    read_only_page: str = ""
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):

@@ -28,7 +28,6 @@ from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.endpoints.registry import EndpointRegistry
-from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -39,7 +38,6 @@ class ProblemSources:
     deps: NodeDeps
     context: SystemAlertContext
     acme_clients: AcmeClientQueries
-    budgets: CaRateLimitBudgets
     catalogue: CertificateCatalogue
     hosts: HostCatalogue
     forecasts: OutageForecaster

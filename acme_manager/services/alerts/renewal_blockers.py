@@ -108,15 +108,9 @@ class RenewalBlockers:
             refused = (self._of_choices.get(chosen) for chosen in self._profile_and_dns_provider_keys(certificate))
             blockers = {**blockers, **dict.fromkeys(filter(None, refused), ALREADY_BROKEN)}
         if self._failed_zones:
-            blockers = {**blockers, **dict.fromkeys(self._iter_failed_credentials_keys(certificate), ALREADY_BROKEN)}
+            failed = iter_failed_credentials_keys(self.context, certificate, self._failed_zones)
+            blockers = {**blockers, **dict.fromkeys(failed, ALREADY_BROKEN)}
         return blockers
-
-    def _iter_failed_credentials_keys(self, certificate: Certificate) -> Iterator[str]:
-        """Yield the alert keys of the failed DNS credentials that a certificate's renewal needs."""
-        for record_name, writers in self.context.renewability.evaluate(certificate).writers.items():
-            for name in writers[:1]:  # an order continues without the additional providers
-                if any(not zone or is_within_zone(record_name, zone) for zone in self._failed_zones.get(name, ())):
-                    yield DNS_CREDENTIALS_ALERT_PREFIX + name
 
     def _profile_and_dns_provider_keys(self, certificate: Certificate) -> Iterator[tuple[str, str]]:
         """Yield a certificate's lookup keys: (issuer, profile), then an empty string and the DNS provider."""
@@ -139,6 +133,16 @@ class RenewalBlockers:
             for by in latest.values()
         }
         return {by: expiry for by, expiry in expiries.items() if expiry is not None and expiry < self._horizon}
+
+
+def iter_failed_credentials_keys(
+    context: SystemAlertContext, certificate: Certificate, failed_zones: Mapping[str, Collection[str]]
+) -> Iterator[str]:
+    """Yield the alert keys of the failed DNS credentials that a certificate's renewal needs."""
+    for record_name, writers in context.renewability.evaluate(certificate).writers.items():
+        for name in writers[:1]:  # an order continues without the additional providers
+            if any(not zone or is_within_zone(record_name, zone) for zone in failed_zones.get(name, ())):
+                yield DNS_CREDENTIALS_ALERT_PREFIX + name
 
 
 def _find_global_blockers(context: SystemAlertContext) -> BlockerDeadlines:

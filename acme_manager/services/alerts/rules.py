@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts import system
 from acme_manager.services.alerts.approval_alerts import find_approval_requests, find_pending_acme_clients
+from acme_manager.services.alerts.causes.linker import link_causes
 from acme_manager.services.alerts.certificate_alerts import find_certificate_problems
 from acme_manager.services.alerts.discovery_alerts import find_discovered_certificates
 from acme_manager.services.alerts.endpoint_alerts import find_endpoint_problems
@@ -90,7 +91,7 @@ async def find_problems(state: NodeState) -> Sequence[Problem]:
     problems = list[Problem]()
     for rule in RULES:
         problems += [_add_outage_time(problem, state) for problem in await rule(state)]
-    return problems
+    return await link_causes(problems, state)
 
 
 def _add_outage_time(problem: Problem, state: NodeState) -> Problem:

@@ -192,8 +192,15 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
             names=(name,),
             reason=reason,
             parts=tuple(failures) if can_store_parts else (),
-            fix=Fix("dns"),
+            fix=_build_credentials_fix(context, name),
         )
+
+
+def _build_credentials_fix(context: SystemAlertContext, name: str) -> Fix:
+    if not context.settings.config.dns_credentials[name].is_stored:
+        return Fix("dns")
+    form = build_page_url("dns-credentials-edit", edited=name)
+    return Fix(form, "Edit DNS credentials", needs_admin=True, read_only_page="dns")
 
 
 def _describe_failover(context: SystemAlertContext, issuer: str) -> str:
@@ -357,6 +364,7 @@ def find_moved_renewal_windows(context: SystemAlertContext) -> Iterator[Problem]
                     build_page_url("operation-new", kind="replace", ari="on", issuers=name),
                     "Replace now",
                     needs_admin=True,
+                    read_only_page="issuers",
                 ),
             )
 

@@ -94,7 +94,6 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,
-        budgets=budgets,
         catalogue=catalogue.certificates,
         hosts=catalogue.hosts,
         forecasts=forecasts,

@@ -26,6 +26,7 @@ from acme_manager.domain.health.certificate_status import (
 from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     FAILED_REQUEST_RETENTION,
+    CertificateCondition,
     ConditionCode,
     ConditionInputs,
     ConditionRemedy,
@@ -452,6 +453,10 @@ class CertificateCatalogue:
         return await self._get_or_compute_cached(
             self._by_expiry, access, self._rows.list_visible_rows(access), sort_by_expiry
         )
+
+    def evaluate_condition_at(self, certificate: Certificate, time: datetime) -> CertificateCondition:
+        """Return the condition that a certificate would have if the clock showed another time."""
+        return evaluate_condition(self._rows.collect_condition_facts(certificate, time), time)
 
     async def get_entry(self, certificate_id: CertificateId) -> CatalogueEntry:
         """Return one certificate's entry, without waiting for a rebuild of all rows. Raises CertificateNotFound."""

@@ -122,5 +122,16 @@ def register_external_storage_monitors(
 
 def register_clock_monitor(deps: NodeDeps, storage: StorageClock, on_jump: Callable[[], None]) -> None:
     """Compare this node's clock with those of storage and other nodes, and call `on_jump` when it jumps."""
-    monitor = ClockSkewMonitor(deps.context.clock, storage, deps.ring, on_jump)
-    deps.tasks.add_dependency_monitor(_LOCAL_PROBE_INTERVAL_SECONDS, "clock", monitor.check_clock_skew)
+
+    def handle_jump(jump_seconds: float) -> None:
+        deps.tasks.runs.follow_clock_jump(jump_seconds)
+        on_jump()
+
+    monitor = ClockSkewMonitor(deps.context.clock, storage, deps.ring, handle_jump)
+
+    async def check_clock() -> HealthResults:
+        results = await monitor.check_clock_skew()
+        deps.tasks.dependencies.clock_offsets = monitor.offsets
+        return results
+
+    deps.tasks.add_dependency_monitor(_LOCAL_PROBE_INTERVAL_SECONDS, "clock", check_clock)

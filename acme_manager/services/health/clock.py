@@ -38,11 +38,11 @@ class ClockSkewMonitor:
 
     A wrong clock is not corrected here. Its effects are undone where dates are read (domain/clock_skew.py), and nothing
     is deleted on the wall clock's evidence alone (`Clock.passed`). `on_jump` is called when the clock was set, or the
-    machine was suspended.
+    machine was suspended, with the seconds by which the clock has moved ahead.
     """
 
     def __init__(
-        self, clock: SystemClock, storage: StorageClock, ring: ClusterPort, on_jump: Callable[[], None]
+        self, clock: SystemClock, storage: StorageClock, ring: ClusterPort, on_jump: Callable[[float], None]
     ) -> None:
         self._clock = clock
         self._storage = storage
@@ -51,6 +51,7 @@ class ClockSkewMonitor:
         self._last_check = self._last_published = float("-inf")
         self._peer_readings: dict[str, _PeerClockReading] = {}
         self._on_jump = on_jump
+        self.offsets: dict[str, float] = {}  # the seconds by which this clock is ahead, by the other clock's name
 
     async def check_clock_skew(self) -> HealthResults:
         """Return the component `clock` of `/ready`, which exists only if the clock is skewed."""
@@ -66,10 +67,10 @@ class ClockSkewMonitor:
             since = now  # readings from before a suspend are stale
         others = dict(self._read_other_clocks(now, since))
         self._clock.sample_clocks(now, others.values())
-        offsets = {name: (wall_time - other).total_seconds() for name, other in others.items()}
+        self.offsets = {name: (wall_time - other).total_seconds() for name, other in others.items()}
         descriptions = [
             f"{_format_clock_offset(seconds)} the clock of {name}"
-            for name, seconds in offsets.items()
+            for name, seconds in self.offsets.items()
             if abs(seconds) > TOLERATED_CLOCK_SKEW_SECONDS
         ]
         if not descriptions:
@@ -86,7 +87,7 @@ class ClockSkewMonitor:
             ),
         )
         self._peer_readings.clear()
-        self._on_jump()
+        self._on_jump(jump_seconds)
 
     def _read_other_clocks(self, now: float, since: float) -> Iterator[tuple[str, datetime]]:
         """Yield the name and the current time of each other clock."""

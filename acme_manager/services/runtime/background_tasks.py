@@ -152,6 +152,20 @@ class WorkerRunTracker:
         for wakeup in self._interrupted.values():
             wakeup.notify()
 
+    def follow_clock_jump(self, jump_seconds: float) -> None:
+        """Move this node's earlier runs ahead with its clock, so that their next runs don't look overdue."""
+        if jump_seconds <= 0:
+            return
+        jump = timedelta(seconds=jump_seconds)
+        for worker, run in self._local_runs.items():
+            if run.ended + jump / 2 < self._clock.now():  # otherwise the run has ended after the jump
+                succeeded = run.succeeded + jump if run.succeeded else None
+                self._local_runs[worker] = attrs.evolve(
+                    run, began=run.began + jump, ended=run.ended + jump, succeeded=succeeded
+                )
+                if run.leader_only:
+                    self._unpublished.add(worker)
+
     def latest_runs(self) -> Sequence[WorkerRun]:
         """Return each worker's last run, sorted by name: this node's run, or the leader's for leader-only workers."""
         latest = dict(self._shared.items())

@@ -110,6 +110,8 @@ class DependencyHealthTracker:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.expiry_times: dict[str, float] = {}
         """Expiry time (Unix seconds) of each dependency that has one, even if no action is needed yet."""
+        self.clock_offsets: Mapping[str, float] = {}
+        """By how many seconds this node's clock is ahead of each other node's clock, and of `storage`."""
         self._results: dict[HealthProbe, HealthResults] = {}
         self._gauge = Gauge(
             "acme_manager_dependency_error",

@@ -24,7 +24,6 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import CertificateRejected, PrivateCaFault
-from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
@@ -32,6 +31,7 @@ from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, R
 from tests.integration.site import case, leaf, names
 from tests.integration.storage.roles import set_policy
 from tests.unit.acme_server.world import csr_for
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.web.browser import administrator
 
 SHOP = {"issuer": "private", "domain": "shop.example.com"}
@@ -78,11 +78,7 @@ async def alerts_after_health_check(site):
     await IssuerHealthChecker(
         world.base.issuers, world.issuer_health, world.issuing.store, WakeupEvent()
     ).check_all_issuers()
-    return [
-        alert
-        for alert in compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=True)
-        if "private" in alert.key
-    ]
+    return [alert for alert in await compute_viewed_alerts(world.services) if "private" in alert.key]
 
 
 async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fallback(tmp_path):

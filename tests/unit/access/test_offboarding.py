@@ -360,7 +360,7 @@ async def test_interrupted_offboarding_raises_an_alert_until_it_is_repeated():
         await users.offboard("Ann", "admin")
         assert "still have valid tokens" in str(await site.administer("GET", "/alerts"))
         await offboard(site, in_use="hand_over")
-        assert not list(users.build_alerts())
+        assert not list(users.find_problems())
 
 
 @pytest.mark.parametrize(
@@ -382,7 +382,7 @@ async def test_leader_finishes_an_interrupted_offboarding_as_confirmed(monkeypat
         assert bool(review["install_commands"]) == is_readmitted
         if in_use == "hand_over":  # nobody would receive this token's new secret
             assert [token["id"] for token in review["tokens"]] == [site.tokens[0].id]
-            assert list(offboarding.users.build_alerts())
+            assert list(offboarding.users.find_problems())
 
 
 async def test_command_line(tmp_path, monkeypatch):

@@ -8,13 +8,13 @@ from typing import Any, cast
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import Conflict, NoQuorum, NotFound
 from acme_manager.services.activity.node_status import NodeStatusExchange
-from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import Settings
 from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, RaftServer, describe_down_voters
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import Browser, administrator, owner
 
@@ -115,7 +115,7 @@ async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
         for host, more in (("10.0.0.2", []), ("10.0.0.3", ["Embedded storage on this node needs attention (cluster)"])):
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
             await api.services.health.dependencies.run_probe(look)
-            alerts = compute_system_alerts(api.services.alerts.context, {}, sees_all=True, is_admin=True)
+            alerts = await compute_viewed_alerts(api.services)
             titles = [alert.title for alert in alerts if alert.key != "voters"]
             assert titles == ["No contact with node-2", *more]
             assert ("Embedded storage reports: 1 more failure stops writes." in alerts[0].detail) is not bool(more)

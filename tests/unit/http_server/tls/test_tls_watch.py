@@ -13,11 +13,11 @@ from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.http_server.endpoint import TLS_EXTENSION
 from acme_manager.http_server.tls.certificate_order import TlsStatusMonitor
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from acme_manager.services.alerts.system import compute_system_alerts
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api
 from tests.unit.http_server.tls.server_certificates import issue_server_certificate
 from tests.unit.services.alerts.receivers import compute_notified_alerts
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.services.world import World, open_world
 
 ON = TlsConfig(secret=bytes(32))
@@ -47,10 +47,8 @@ def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags:
     )
 
 
-def get_alert_titles(world: World) -> list[str]:
-    return [
-        alert.title for alert in compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=True)
-    ]
+async def get_alert_titles(world: World) -> list[str]:
+    return [alert.title for alert in await compute_viewed_alerts(world.services)]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +70,7 @@ async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str,
                 assert await watched.check_tls_status() == {}
         assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
         assert world.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
-        assert ("The API does not use TLS" in get_alert_titles(world)) is exposed
+        assert ("The API does not use TLS" in await get_alert_titles(world)) is exposed
 
 
 async def test_only_node_without_tls_reports_it_immediately() -> None:
@@ -94,7 +92,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         assert [
             (caller.owner, caller.program) for caller in api.world.services.activity.plain_http.recent_callers()
         ] == [("alice", "acme-manager-client/0.1")]
-        assert "The server still accepts requests without TLS" in get_alert_titles(api.world)
+        assert "The server still accepts requests without TLS" in await get_alert_titles(api.world)
         with api.world.services.catalogue.certificates.watch_state(), api.world.services.activity.reports.subscribed():
             needs = api.world.services.alerts.collector
             assert await compute_notified_alerts(needs, None) == {}, "people are at it"

@@ -16,10 +16,10 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AccessDenied, ApprovalPending, Conflict, NameNotAllowed, NotFound
 from acme_manager.services.access import approvals as approvals_module
-from acme_manager.services.access.approval_alerts import build_approval_alerts
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params, open_world
 
 NAME = "api.pay.example"
@@ -46,9 +46,8 @@ def statuses(world):
 
 
 async def alert_titles(world, owner):
-    approvals = world.services.access.approvals
-    alerts = await build_approval_alerts(approvals, approvals.list_requests(), owner.__eq__, world.services.clock.now())
-    return [alert.title for alert in alerts]
+    alerts = await compute_viewed_alerts(world.services, owner)
+    return [alert.title for alert in alerts if alert.page == "approvals"]
 
 
 async def test_approval_covers_only_the_requested_issuer():
@@ -100,9 +99,7 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
         approvals = world.services.access.approvals
         await world.services.access.teams.save_team("pay", PROTECTING)
         denied = await approvals.deny(await ask(world), member_of("pay"), "Use shop.example")
-        (alert,) = await build_approval_alerts(
-            approvals, approvals.list_requests(), "alice".__eq__, world.services.clock.now()
-        )
+        (alert,) = await compute_viewed_alerts(world.services, "alice")
         assert alert.detail == "Reason: Use shop.example"
         (decision,) = denied.decisions
         earlier = msgspec.json.decode(msgspec.json.encode(decision), type=EarlierDecision)

@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import trio.testing
 
-from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
 from acme_manager.services.impact.model import ImpactAction
 from acme_manager.util.concurrency import run_in_background
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world, token_params
 
 RECORDS = "certificates/.acme-manager"
@@ -61,10 +61,10 @@ async def test_usage_is_unknown_until_lost_uses_no_longer_count(loss):
         assert impact.summary.startswith("Usage unknown") == bool(loss)
         assert not impact.in_use
         assert not impact.warnings
-        alerts = await build_token_expiry_alerts(
-            world.state.token_index, world.services.activity.fetches, world.acme_clients, clock.now()
+        alerts = await compute_viewed_alerts(world.services)
+        assert ["unknown" in alert.detail for alert in alerts if alert.key.startswith("token ")] == (
+            [True] if loss else []
         )
-        assert ["unknown" in alert.detail for _, alert in alerts] == ([True] if loss else [])
         reviewer = world.services.access.offboarding.reviewer
         credentials = await reviewer._collect_credentials(world.state.tokens.records(), ())
         assert {token.is_usage_unknown for token in credentials.tokens} == {bool(loss)}

@@ -96,4 +96,4 @@ async def test_copy_does_not_ask_for_a_review_of_the_restore(is_copy):
     async with open_api(common=CommonConfig(test_copy=is_copy)) as api:
         reviews = api.services.access.restore_reviews
         await reviews.record_rollback([], ["web"])
-        assert bool(list(reviews.build_alerts())) != is_copy
+        assert bool(list(reviews.find_problems())) != is_copy

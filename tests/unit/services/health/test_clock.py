@@ -48,7 +48,7 @@ class Site:
     def __attrs_post_init__(self) -> None:
         self.watch = ClockSkewMonitor(self.clock, self._storage, self.cluster, self._record_jump)  # type: ignore[arg-type]
 
-    def _record_jump(self) -> None:
+    def _record_jump(self, _seconds: float) -> None:
         self.jumps.append(trio.current_time())
 
     def _storage(self, within: float) -> datetime | None:
@@ -90,6 +90,7 @@ async def test_alert_names_the_skewed_clocks_and_their_offsets(autojump_clock: M
         message = await site.check_clock()
     assert message is not None
     assert "ahead of the clock of storage, and 12 months ahead of the clock of n2" in message
+    assert {timedelta(seconds=offset + 60).days for offset in site.watch.offsets.values()} == {YEAR.days}
     site.clock.ahead = timedelta()
     await site.check_clock()
     assert await site.check_clock() is None

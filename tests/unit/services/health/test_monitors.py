@@ -16,7 +16,7 @@ import trio
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.observability.recent_warnings import recent_warnings
-from acme_manager.services.alerts.system import compute_system_alerts, node_local_alerts
+from acme_manager.services.alerts.system import node_local_alerts
 from acme_manager.services.health.monitors import (
     ABSENT_MEMBER_GRACE_SECONDS,
     CONFIG_ROLLOUT_GRACE_SECONDS,
@@ -29,6 +29,7 @@ from acme_manager.services.health.monitors import (
 from acme_manager.storage.login import SecretIdValidity
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.alerts.receivers import compute_notified_alerts
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.services.world import NOW, FixedClock, open_world, settings_with
 
 
@@ -138,7 +139,7 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         recent_warnings.record_warning(
             NOW, "notifier", "error", "message not sent", "", is_alerted_elsewhere=False, runbook_key="messages"
         )
-        alerts = compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=True)
+        alerts = await compute_viewed_alerts(world.services)
         titles = {alert.title: alert.until for alert in alerts if alert.key.startswith("log")}
         assert titles.pop("Notifications can't be delivered") == NOW + timedelta(days=1)
         assert [alert.page for alert in alerts if alert.runbook_key == "messages"] == ["notifications"]
@@ -147,7 +148,7 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
             persistent_title: None,
             "Log message on a: request failed unexpectedly": NOW + timedelta(days=1),
         }
-        others = compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=False)
+        others = await compute_viewed_alerts(world.services, is_public=True)
         assert not [alert for alert in others if alert.key.startswith("log")]
         messages = (await compute_notified_alerts(world.services.alerts.collector, None)).values()
         assert [alert.title for alert in messages if alert.key.startswith("log")] == [persistent_title]

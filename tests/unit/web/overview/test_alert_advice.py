@@ -25,7 +25,6 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.errors import AcmeProblemDocument
 from acme_manager.issuance.responses import CaDirectoryForbidden, CaInternalError, NonAcmeResponse
 from acme_manager.issuance.transport import CaResponse
-from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.backup.backup import LastBackupRecord
 from acme_manager.services.health.monitors import check_foreign_cluster_nodes, check_gossip_encryption
 from acme_manager.services.renewal.ari import MovedRenewalWindows, moved_window_entries
@@ -35,6 +34,7 @@ from tests.integration.site import case
 from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.alerts.receivers import compute_notified_alerts
+from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
@@ -176,7 +176,7 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
             ("private_ca", "bare", errors.AccountRefused("storage denies read on pki/issuer")),
         ):
             findings.record_check(issuer, error)
-            (for_owner,) = compute_system_alerts(api.services.alerts.context, {}, sees_all=False, is_admin=False)
+            (for_owner,) = await compute_viewed_alerts(api.services, "alice")
             assert for_owner.detail.endswith(f"{str(error)[1:]}. {get_runbook_entry(key).user_advice}")
             async with view.expect_alert(key, issuer):
                 findings.record_check(issuer, None)

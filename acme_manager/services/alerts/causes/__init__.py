@@ -1,0 +1,1 @@
+"""Links problems to their causes. A link needs evidence, so that a cause never hides an unrelated problem."""

@@ -1,0 +1,48 @@
+"""Gives each problem its cause, if there is evidence for one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.services.alerts.causes.clock import ClockCauses
+from acme_manager.services.alerts.causes.deployments import DeploymentCauses
+from acme_manager.services.alerts.causes.installation import InstallationCauses
+from acme_manager.services.alerts.causes.orders import OrderCauses
+from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.catalogue.host_problems import HostFacts
+from acme_manager.util.concurrency import CooperativeIterator
+
+
+async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Problem]:
+    """Return the problems in the same order, with `caused_by` and `awaits_retry`."""
+    installation = InstallationCauses({problem.key: problem for problem in problems}, state.sources.context)
+    clock = ClockCauses(state)
+    orders = OrderCauses(installation, state)
+    deployments = DeploymentCauses(installation)
+    async for problem in CooperativeIterator(problems):
+        deployments.add_possible_cause(problem)
+
+    def find_cause(problem: Problem) -> str:
+        facts = problem.facts
+        if isinstance(facts, HostFacts):
+            return deployments.find_host_cause(facts)
+        if isinstance(facts, CertificateProblem):
+            return orders.find_cause(facts)
+        if isinstance(facts, EndpointStatus):
+            return deployments.find_endpoint_cause(problem.code, facts)
+        return installation.find_cause(problem)
+
+    def link(problem: Problem) -> Problem:
+        cause = problem.caused_by or clock.find_cause(problem) or find_cause(problem)
+        if cause:
+            return replace(problem, caused_by=cause)
+        if isinstance(problem.facts, CertificateProblem) and orders.awaits_retry(problem.facts):
+            return replace(problem, awaits_retry=True)
+        return problem
+
+    return [link(problem) async for problem in CooperativeIterator(problems)]

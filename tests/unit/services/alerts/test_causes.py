@@ -1,0 +1,185 @@
+"""A cause takes the problems for which there is evidence, and no others."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from acme_manager.agent.planning.deletions import NO_LONGER_ON_SERVER_REASON
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.host_report import (
+    OLDER_VERSION_ERROR,
+    AgentHostReport,
+    InstalledCertificate,
+    ServedCertificateProbe,
+)
+from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.errors import IssuerUnavailable, StorageUnavailable
+from tests.fakes.hierarchy import to_pem
+from tests.unit.api.issuer_settings import DNS, send
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.alerts.viewers import compute_active_alerts
+from tests.unit.services.endpoints.monitoring import INTERMEDIATE, SHOP, open_monitor
+from tests.unit.services.notifications.scene import Ring
+from tests.unit.services.world import NOW, MovableClock
+
+DAY = timedelta(days=1)
+
+
+def publish(api: Api, domain: str, cause: str = "", *, days_left: float = 20, serial: str = "", **fields) -> None:
+    serial = serial or domain.encode().hex()
+    certificate = Certificate(
+        owner="alice",
+        issuer="test",
+        domain=domain,
+        serial=serial,
+        fingerprint=serial,
+        issued_at=to_unix_milliseconds(NOW + (days_left - 90) * DAY),
+        expires=format_go_time(NOW + days_left * DAY),
+        **fields,
+    )
+    api.world.state.publish_certificate(certificate)
+    if cause:
+        failure = RenewalState(leaf=serial, noted_at=NOW, retry_at=NOW + DAY, failures=3, error="refused", cause=cause)
+        api.world.state.publish_renewal_state(certificate.key, failure)
+
+
+def report(api: Api, host: str, probe: ServedCertificateProbe, *undone: str, fingerprint: str = "a1") -> None:
+    installed = InstalledCertificate(issuer="test", domain=SHOP, fingerprint=fingerprint, served=probe)
+    api.services.activity.reports.accept_report(
+        "alice", AgentHostReport(host=host, certificates=(installed,), undone=undone)
+    )
+
+
+def run_worker(api: Api, name: str, error: Exception | None = None) -> None:
+    with suppress(StorageUnavailable, ValueError), api.services.activity.worker_runs.record_run(name, 60):
+        if error:
+            raise error
+
+
+async def list_subjects(api: Api, owner: str | None = None) -> list[list[str]]:
+    """Return the subjects of each alert, the roots first."""
+    return sorted(
+        [problem.subject.ref.name.split("/")[-1] if problem.subject.ref else problem.key for problem in alert.problems]
+        for alert in await compute_active_alerts(api.services, owner)
+    )
+
+
+async def list_awaiting_retry(api: Api) -> set[str]:
+    problems = (await api.services.alerts.collector.list_all_problems()).problems
+    return {problem.facts.domain for problem in problems if problem.awaits_retry}
+
+
+async def test_dns_credentials_explain_only_failed_writes_in_the_failed_zone() -> None:
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/corp", 201, DNS | {"zones": ["bad.test", "good.test"]})
+        credentials = api.services.settings.config.dns_credentials["corp"]
+        api.services.issuer_settings.dns_status.record_test(credentials, "bad.test", "BADSIG")
+        for domain, cause in (("a.bad.test", "credentials"), ("caa.bad.test", "caa"), ("good.test", "dns")):
+            publish(api, domain, cause, dns_challenge="corp")
+        assert await list_subjects(api) == [["caa.bad.test"], ["corp", "a.bad.test"], ["good.test"]]
+        assert await list_subjects(api, "alice") == [["a.bad.test"], ["caa.bad.test"], ["good.test"]]
+        assert not await list_awaiting_retry(api)
+        api.services.issuer_settings.dns_status.record_test(credentials, "bad.test", "")
+        assert await list_awaiting_retry(api) == {"a.bad.test"}
+
+
+async def test_issuer_explains_neither_a_revocation_nor_another_failure() -> None:
+    async with open_api(clock=MovableClock()) as api:
+        api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        publish(api, "a.test", "ca_unavailable")
+        publish(api, "caa.test", "caa")
+        publish(api, "revoked.test", "ca_unavailable", revoked_at=to_unix_milliseconds(NOW))
+        assert await list_subjects(api) == [["caa.test"], ["revoked.test"], ["test", "a.test"]]
+        api.services.clock.at += timedelta(minutes=1)
+        api.world.issuer_health.record_check("test", None)
+        assert await list_awaiting_retry(api) == {"a.test"}
+
+
+async def test_storage_explains_only_storage_errors() -> None:
+    async with open_api() as api:
+        run_worker(api, "a", StorageUnavailable("sealed"))
+        run_worker(api, "b", StorageUnavailable("no response"))
+        run_worker(api, "bug", ValueError())
+        assert await list_subjects(api) == [["worker a", "worker b"], ["worker bug"]]
+        api.services.health.checker.latest = {"storage": "sealed"}
+        assert await list_subjects(api) == [["storage", "worker a", "worker b"], ["worker bug"]]
+
+
+async def test_lost_quorum_lists_the_missing_nodes() -> None:
+    ring = Ring()
+    async with open_api(cluster=ring) as api:
+        ring.others = ("b", "c")
+        ring.state = "Unhealthy"
+        ring.leading = False
+        assert await list_subjects(api) == [["leader", "node b", "node c"]]
+
+
+@pytest.mark.parametrize("is_own_clock_wrong", [True, False])
+async def test_wrong_clock_explains_only_what_the_right_time_would_not_show(is_own_clock_wrong: bool) -> None:
+    async def check_clock() -> dict[str, str]:
+        return {"clock": "this node's clock is ahead"}
+
+    async with open_api(clock=MovableClock()) as api:
+        run_worker(api, "a")
+        run_worker(api, "bug", ValueError())
+        publish(api, "fine.test", days_left=80)
+        publish(api, "expired.test", days_left=-1)
+        api.services.clock.at += 70 * DAY
+        skew = (70 * DAY).total_seconds()
+        dependencies = api.services.health.dependencies
+        dependencies.clock_offsets = {"storage": 0.0, "b": skew, "c": skew if is_own_clock_wrong else 0.0}
+        await dependencies.run_probe(check_clock)
+        clock_alert, *_ = await list_subjects(api)
+        assert clock_alert == (["clock", "fine.test", "worker a"] if is_own_clock_wrong else ["clock"])
+
+
+async def test_clock_jump_makes_no_worker_overdue() -> None:
+    async with open_api(clock=MovableClock()) as api:
+        run_worker(api, "before")
+        api.services.clock.at += DAY
+        run_worker(api, "after")
+        api.services.activity.worker_runs.follow_clock_jump(DAY.total_seconds())
+        assert await list_subjects(api) == []
+        api.services.clock.at += timedelta(minutes=5)
+        assert await list_subjects(api) == [["worker after", "worker before"]]
+
+
+async def test_deletion_is_one_alert_unless_the_agent_reports_something_else() -> None:
+    step = f"test/{SHOP}: {NO_LONGER_ON_SERVER_REASON}"
+    async with open_api(clock=MovableClock()) as api:
+        report(api, "web1", ServedCertificateProbe(ok=True), step)
+        report(api, "web2", ServedCertificateProbe(ok=True), step, "the disk is full")
+        api.services.clock.at += timedelta(minutes=70)
+        assert await list_subjects(api) == [["web1", "web2", "web1"], ["web2"]]
+
+
+async def test_expired_certificate_explains_only_hosts_that_serve_it_or_quote_its_error() -> None:
+    async with open_api() as api:
+        publish(api, SHOP, "caa", days_left=-1, serial="a1")
+        report(api, "web1", ServedCertificateProbe(serial="a1", why="expired"), f"renew test/{SHOP}: 502: refused")
+        report(api, "down", ServedCertificateProbe(why="connection refused"))
+        assert await list_subjects(api) == [["down"], [SHOP, "web1", "web1"]]
+
+
+async def test_refusal_of_an_older_version_explains_the_outdated_host() -> None:
+    async with open_api() as api:
+        publish(api, SHOP, days_left=80, serial="a1")
+        step = f"fetch test/{SHOP}: {OLDER_VERSION_ERROR}"
+        report(api, "web1", ServedCertificateProbe(ok=True, serial="b2"), step, fingerprint="b2")
+        (alert,) = await compute_active_alerts(api.services)
+        assert [problem.code for problem in alert.problems] == ["undone", "refused"]
+
+
+@pytest.mark.parametrize(("is_managed", "problem_counts"), [(True, [2]), (False, [1, 1])])
+async def test_failing_renewal_explains_an_expiring_endpoint(is_managed: bool, problem_counts: list[int]) -> None:
+    async with open_monitor() as monitor:
+        leaf = INTERMEDIATE.issue(SHOP, start=NOW - 89 * DAY, end=NOW + DAY)
+        publish(monitor.api, SHOP, "caa", days_left=1, serial=f"{leaf.serial_number:x}" if is_managed else "")
+        monitor.network.servers["127.0.0.1"] = to_pem(leaf, INTERMEDIATE.certificate)
+        await monitor.add()
+        await monitor.run_checks()
+        assert list(map(len, await list_subjects(monitor.api))) == problem_counts
