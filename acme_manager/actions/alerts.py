@@ -179,7 +179,7 @@ def _build_reader(viewer: Viewer) -> Reader:
     )
 
 
-async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
+async def explain_first_outage(viewer: Viewer, visible: VisibleAlerts) -> FirstPredictedOutage | None:
     """Return the first predicted outage with its cause, or None. A confirmed outage precedes all others."""
     outage = visible.forecast.first
     async for ongoing in CooperativeIterator(visible.forecast.ongoing):
@@ -194,7 +194,7 @@ async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage |
         for part in (alert, *alert.consequences[:MAX_LISTED_CONSEQUENCES])
         if not is_about_certificates(part)
     )
-    cause = await current_services().alerts.forecasts.explain_outage(outage, summaries)
+    cause = await current_services().alerts.forecasts.explain_outage(outage, summaries, is_admin=viewer.admin)
     return FirstPredictedOutage(visible.forecast, outage, cause)
 
 

@@ -66,7 +66,7 @@ async def read_forecast() -> Response:
     outage = forecast.first
     if outage is not None:
         alerts = await _describe_installation_problems(caller, forecast)
-        explanation = await node_services.alerts.forecasts.explain_outage(outage, alerts)
+        explanation = await node_services.alerts.forecasts.explain_outage(outage, alerts, is_admin=caller is None)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
             body,

@@ -219,7 +219,7 @@ async def show_status() -> Response:
             by_status={code.value: count for code, count in overview.counts.items()},
             by_health={level.value: count for level, count in health.by_kind[SubjectKind.MANAGED].items()},
         ),
-        outage=await _summarize_first_outage(visible),
+        outage=await _summarize_first_outage(viewer, visible),
         cluster=build_cluster_health(ClusterStatusView()),
         upcoming_renewals=[
             UpcomingRenewal(certificate=build_certificate_reference(entry.id), at=format_rfc3339(entry.plan.due))
@@ -252,8 +252,8 @@ def _count_alerts(visible: VisibleAlerts) -> AlertTotals:
     return AlertTotals(total=counts.total(), critical=counts[Severity.BAD], warning=counts[Severity.WARN])
 
 
-async def _summarize_first_outage(visible: VisibleAlerts) -> OutageSummary | None:
-    outage = await explain_first_outage(visible)
+async def _summarize_first_outage(viewer: Viewer, visible: VisibleAlerts) -> OutageSummary | None:
+    outage = await explain_first_outage(viewer, visible)
     if outage is None:
         return None
     return OutageSummary(

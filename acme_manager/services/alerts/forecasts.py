@@ -16,6 +16,7 @@ from acme_manager.domain.alerts.forecast import (
     OutageForecast,
     PredictedOutage,
 )
+from acme_manager.domain.alerts.runbook import render_advice
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
@@ -58,7 +59,7 @@ class OutageForecaster:
         forecast = OutageForecast.from_outages(unix_now, all_outages, unverified_count)
         return replace(forecast, find_host_outage=partial(hosts.find_outage_time, unix_now=unix_now))
 
-    async def explain_outage(self, outage: PredictedOutage, active_alerts: Iterable[Alert]) -> Alert:
+    async def explain_outage(self, outage: PredictedOutage, active_alerts: Iterable[Alert], *, is_admin: bool) -> Alert:
         """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
         if outage.crl_issuer:
             return explain_crl_outage(outage, active_alerts, self.clock.now())
@@ -74,15 +75,27 @@ class OutageForecaster:
             page = build_host_page_url(parse_host_alert_owner(key), outage.host)
             return Alert(key=key, severity=Severity.WARN, title=title, page=page)
         if reason.code == ReasonCode.RENEWAL_BLOCKED:
-            return describe_obstacle(key)
+            obstacle = describe_obstacle(key)
+            advice = render_advice(obstacle.runbook_key, is_admin=is_admin, specific_advice=obstacle.detail)
+            return replace(obstacle, detail=advice)
         severity = rate_outage(datetime.fromtimestamp(outage.at, UTC), self.clock.now())
-        alert = Alert(key=key or outage.certificate, severity=severity, title=reason.message, detail=reason.advice)
+        alert = Alert(
+            key=key or outage.certificate,
+            severity=severity,
+            title=reason.message,
+            detail=reason.render_advice(is_admin=is_admin),
+        )
         if outage.unmanaged is not None:
             return alert
         certificate_id = CertificateId.from_key(outage.certificate)
         condition = (await self.catalogue.get_entry(certificate_id)).condition
         if condition.code == reason.code:  # an expiry's condition also says why the certificate was not renewed
-            alert = replace(alert, severity=condition.severity, title=condition.sentence, detail=condition.advice)
+            alert = replace(
+                alert,
+                severity=condition.severity,
+                title=condition.sentence,
+                detail=condition.render_advice(is_admin=is_admin),
+            )
         return replace(alert, page=build_certificate_page_url(certificate_id))
 
 

@@ -138,7 +138,7 @@ def describe_obstacle(key: str) -> Alert:
         return build_runbook_alert(key, key, key.removeprefix(EXPIRY_ALERT_PREFIX), severity=Severity.GOOD)
     if key.startswith(DNS_CREDENTIALS_ALERT_PREFIX):
         name = key.removeprefix(DNS_CREDENTIALS_ALERT_PREFIX)
-        return build_runbook_alert(key, "failed DNS credentials", name, for_owner=True)
+        return build_runbook_alert(key, "failed DNS credentials", name)
     if key.startswith(TOKEN_ALERT_PREFIX):
         title = "A token that downloads the certificate will expire"
         detail = "Rotate the token before it expires."

@@ -90,7 +90,7 @@ async def show_overview_page() -> Response:
     zone = get_browser_time_zone()
     overview = await services.catalogue.certificates.build_overview(viewer.read_access, zone=zone)
     visible = await collect_visible_alerts(viewer, overview)
-    outage = await explain_first_outage(visible)
+    outage = await explain_first_outage(viewer, visible)
     if wants_json():
         return json_response(await _build_overview_json(viewer, overview, visible, outage))
     expiry = await services.catalogue.certificates.summarize_expiry(viewer.read_access, zone)
