@@ -75,7 +75,7 @@ async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
     assert result["reason"] == "Issuer test is unavailable"
-    assert result["advice"].startswith("It does not answer. Check the CA's status page")
+    assert "Error: It does not answer. Check the CA's status page" in result["advice"]
     issuers = api.services.settings.config.issuers
     both = {"test": attrs.evolve(issuers["test"], fallback=("other",)), "other": issuers["test"]}
     api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=both))
