@@ -26,6 +26,7 @@ from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
 from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
 from acme_manager.services.catalogue.host_outages import HostOutagePredictor
+from acme_manager.services.catalogue.host_problems import HostProblemKind, iter_host_problems
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
 from tests.fakes.single_node import SingleNode
@@ -187,8 +188,17 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     assert min(earliest, default=None) == min(forecast.obstacles.values(), default=None)
     assert [at for at in earliest if at > now] == sorted(at for at in forecast.obstacles.values() if at > now)[:1]
     assert {key: index.find_outage_time(key, now) for key in forecast.obstacles} == forecast.obstacles
-    needing_attention = [row.status for row in index.list_rows_needing_attention()]
-    assert needing_attention == [host for host in hosts if host.needs_attention]
+    problems = sorted((facts for host in hosts for facts in iter_host_problems(host)), key=lambda facts: facts.rank)
+    expected_groups = {}
+    for facts in problems:
+        expected_groups.setdefault((facts.kind, facts.details), {})[facts.host.alert_key] = facts.host
+    groups = {key: [row.status for row in rows] for key, rows in index.list_problem_groups(None)}
+    assert groups == {key: list(members.values()) for key, members in expected_groups.items()}
+    rows = index.by_state.get(None)
+    ranked = sorted((facts.rank, row.urgency, facts.details, facts.kind) for row in rows for facts in row.problems)
+    keys = dict.fromkeys((kind, details) for _, _, details, kind in ranked)
+    most_urgent = [key for kind in HostProblemKind for key in [key for key in keys if key[0] is kind][:2]]
+    assert [key for key, _ in index.list_problem_groups(2)] == most_urgent
 
 
 async def check_certificates(setup: CatalogueSetup) -> None:

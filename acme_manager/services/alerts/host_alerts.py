@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.hosts.host_report import get_deployment_advice
 from acme_manager.domain.problems.active_alert import ActiveAlert
@@ -30,12 +31,13 @@ from acme_manager.services.alerts.compatibility import (
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.catalogue.host_index import HostGroupKey, HostIndex
 from acme_manager.services.catalogue.host_problems import (
     HostFacts,
     HostProblemKind,
     iter_host_problems,
 )
-from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM
+from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM, HostRow
 from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
 from acme_manager.services.catalogue.host_texts import describe_deployment_problems
 from acme_manager.util.concurrency import CooperativeIterator
@@ -43,6 +45,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
 _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
+_MAX_GROUPS_PER_KIND_AND_REQUEST = 100
 _MAX_CACHE_AGE = timedelta(hours=1)  # time alone moves an outage into the forecast's horizon
 _KINDS_THAT_STOP_DEPLOYMENTS = frozenset(
     {HostProblemKind.OUTDATED, HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED}
@@ -57,32 +60,44 @@ class _HostGroup(msgspec.Struct, frozen=True):
     count: int
 
 
+class _Remainder(msgspec.Struct, frozen=True):
+    """The number of alerts that a summary stands for."""
+
+    count: int
+
+
 async def find_host_problems(state: NodeState) -> Sequence[Problem]:
-    """Return the problems of all hosts. Only the hosts that have changed are evaluated."""
+    """Return the problems of hosts. A request reads only the most urgent groups, and counts the others."""
     index = await state.sources.hosts.get_index(state.scope)
-    cache = state.sources.host_problems
-    now = state.now
-    oldest_valid_time = now - _MAX_CACHE_AGE
+    groups = index.list_problem_groups(None if state.is_shared else _MAX_GROUPS_PER_KIND_AND_REQUEST)
+    unread_count = index.count_problem_groups() - len(groups)
     problems = list[Problem]()
-    async for row in CooperativeIterator(index.list_rows_needing_attention()):
-        cached = cache.get(row)
-        if cached is None or not oldest_valid_time < cached[0] <= now:
-            outage_time = index.find_outage_time(row.status.alert_key, now.timestamp())
-            outage_at = None if outage_time == NEVER else datetime.fromtimestamp(outage_time, UTC)
-            cached = (now, list_problems_of_host(row.status, outage_at))
-            cache[row] = cached
-        problems += cached[1]
+    async for key, row in CooperativeIterator((key, row) for key, rows in groups for row in rows):
+        problems += _get_cached_problems(state, index, row)[key]
+    if unread_count:
+        problems.append(_build_remainder(unread_count, Severity.WARN))
     return problems
 
 
-def list_problems_of_host(host: HostStatus, outage_at: datetime | None) -> Sequence[Problem]:
+def _get_cached_problems(state: NodeState, index: HostIndex, row: HostRow) -> Mapping[HostGroupKey, Sequence[Problem]]:
+    now = state.now
+    cached = state.sources.host_problems.get(row)
+    if cached is None or not now - _MAX_CACHE_AGE < cached[0] <= now:
+        outage_time = index.find_outage_time(row.status.alert_key, now.timestamp())
+        outage_at = None if outage_time == NEVER else datetime.fromtimestamp(outage_time, UTC)
+        cached = (now, build_problems_of_host(row.status, outage_at))
+        state.sources.host_problems[row] = cached
+    return cached[1]
+
+
+def build_problems_of_host(host: HostStatus, outage_at: datetime | None) -> Mapping[HostGroupKey, Sequence[Problem]]:
     """Return a host's problems. `outage_at` is when its clients get errors if no certificate is deployed."""
     subject = Subject(ref=Ref(kind=ObjectKind.HOST, name=host.name, owner=host.owner), visibility=Visibility.PUBLIC)
-    problems = list[Problem]()
+    problems = dict[HostGroupKey, Sequence[Problem]]()
     for (kind, details), members in groupby(iter_host_problems(host), attrgetter("kind", "details")):
         alert = _ALERT_BUILDERS[kind](_HostGroup(details, [host], 1))
         group = " ".join(("hosts", kind.name, *details))
-        problems += [
+        problems[kind, details] = [
             Problem(
                 key=build_host_problem_key(facts),
                 code=alert.runbook_key,
@@ -103,7 +118,6 @@ def list_problems_of_host(host: HostStatus, outage_at: datetime | None) -> Seque
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
     members = [problem.facts for problem in problems if isinstance(problem.facts, HostFacts)]
-    members.sort(key=attrgetter("rank"))
     hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
     alert = _ALERT_BUILDERS[members[0].kind](_HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts)))
     if not reader.is_receiver:
@@ -114,29 +128,39 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
 def limit_host_alerts(alerts: Iterable[ActiveAlert]) -> list[ActiveAlert]:
     """Keep the most urgent alerts about hosts of each kind, and replace the others with one summary."""
     listed = list[ActiveAlert]()
-    ranked_by_kind = defaultdict[HostProblemKind, list[tuple[float, ActiveAlert]]](list)
+    omitted = list[ActiveAlert]()
+    omitted_count = 0
+    counts = Counter[HostProblemKind]()
     for alert in alerts:
         facts = alert.roots[0].facts
-        if isinstance(facts, HostFacts):
-            ranked_by_kind[facts.kind].append((facts.rank, alert))
-        else:
+        if isinstance(facts, _Remainder):
+            omitted.append(alert)
+            omitted_count += facts.count
+        elif not isinstance(facts, HostFacts):
             listed.append(alert)
-    omitted = list[ActiveAlert]()
-    for kind in HostProblemKind:
-        similar = [alert for _, alert in sorted(ranked_by_kind[kind], key=itemgetter(0))]
-        listed += similar[:_MAX_SUMMARIZED_ALERTS_PER_KIND]
-        omitted += similar[_MAX_SUMMARIZED_ALERTS_PER_KIND:]
+        elif counts[facts.kind] < _MAX_SUMMARIZED_ALERTS_PER_KIND:
+            counts[facts.kind] += 1
+            listed.append(alert)
+        else:
+            omitted.append(alert)
+            omitted_count += 1
     if len(omitted) <= 1:
         return listed + omitted
-    remainder = Problem(
+    remainder = _build_remainder(omitted_count, worst_severity(alert.severity for alert in omitted))
+    return [*listed, ActiveAlert(roots=[remainder], reader=omitted[0].reader, at=omitted[0].at)]
+
+
+def _build_remainder(count: int, severity: Severity) -> Problem:
+    return Problem(
         key=OMITTED_HOSTS_ALERT_KEY,
         code="",
-        severity=worst_severity({alert.roots[0].severity for alert in omitted}),
-        title=f"{len(omitted):,} more alerts about hosts",
+        subject=Subject(visibility=Visibility.EVERYONE),
+        severity=severity,
+        title=f"{count:,} more alerts about hosts",
         detail="The Hosts page lists each host that needs attention, with the fix.",
         fix=Fix(build_page_url("hosts", status=HostState.ATTENTION.value)),
+        facts=_Remainder(count),
     )
-    return [*listed, ActiveAlert(roots=[remainder], reader=omitted[0].reader, at=omitted[0].at)]
 
 
 def _format_names(group: _HostGroup) -> str:

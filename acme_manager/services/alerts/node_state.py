@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from weakref import WeakKeyDictionary
 
@@ -20,6 +20,7 @@ from acme_manager.services.alerts.system import (
     SystemAlertContext,
 )
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
+from acme_manager.services.catalogue.host_index import HostGroupKey
 from acme_manager.services.catalogue.host_row import HostRow
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.catalogue.views import DashboardOverview
@@ -50,7 +51,7 @@ class ProblemSources:
     approvals: Approvals
     fetches: CertificateFetchLog
     # The problems of each host, with the time at which they were found. A host gets a new row when it changes.
-    host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Sequence[Problem]]] = attrs.field(
+    host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Mapping[HostGroupKey, Sequence[Problem]]]] = attrs.field(
         factory=WeakKeyDictionary
     )
 

@@ -13,6 +13,7 @@ from acme_manager.domain.health.health import HealthLevel, HealthReason
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.services.catalogue.host_health import build_certificate_outage_reason
 from acme_manager.services.catalogue.host_outages import HostOutage, OutagePhase
+from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_row import Dependency, HostRow, Input, build_host_row
 from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, parse_host_alert_key
 from acme_manager.services.runtime.transitions import TransitionSchedule
@@ -20,6 +21,10 @@ from acme_manager.util.concurrency import PeriodicYielder
 from acme_manager.util.sorted_groups import SortedGroups
 
 _log = structlog.get_logger(__name__)
+
+
+HostGroupKey = tuple[HostProblemKind, tuple[str, ...]]  # the kind and the details
+_RankedProblem = tuple[HostGroupKey, object]  # with the sort key of its most urgent host
 
 
 class HostIndex:
@@ -47,7 +52,8 @@ class HostIndex:
         self._outage_listeners: list[Callable[[str], None]] = []
         self._keys_by_dependency: dict[Dependency, set[str]] = {}
         self._by_outage_phase = SortedGroups(_place_by_outage_phase)
-        self._needing_attention = SortedGroups(_place_needing_attention)
+        self._by_problem = SortedGroups(_place_by_problem)
+        self._problems_by_kind = SortedGroups(_place_problem_by_kind)
         self.invalidate_hosts(evaluator.reports.all_reports())
 
     def __len__(self) -> int:
@@ -93,10 +99,10 @@ class HostIndex:
             self.by_deployment,
             self.by_health,
             self._by_outage_phase,
-            self._needing_attention,
         )
         for groups in all_groups:
             groups.replace(old, new)
+        self._update_problems(old, new)
         self._update_certificate_outages(old, new)
         self._update_dependencies(key, old.dependencies if old else (), new.dependencies if new else ())
 
@@ -108,6 +114,21 @@ class HostIndex:
                 self._outages_by_certificate.replace(old_outages.get(key), new_outages.get(key))
                 for listener in self._outage_listeners:
                     listener(key)
+
+    def _update_problems(self, old: HostRow | None, new: HostRow | None) -> None:
+        affected = {(problem.kind, problem.details) for row in (old, new) if row for problem in row.problems}
+        if not affected:
+            return
+        ranked_before = {problem: self._rank_problem(problem) for problem in affected}
+        self._by_problem.replace(old, new)
+        for problem, before in ranked_before.items():
+            after = self._rank_problem(problem)
+            if after != before:
+                self._problems_by_kind.replace(before, after)
+
+    def _rank_problem(self, problem: HostGroupKey) -> _RankedProblem | None:
+        sort_keys = self._by_problem.sort_keys.get(problem)
+        return (problem, sort_keys[0]) if sort_keys else None
 
     def _update_dependencies(self, key: str, old: Sequence[Dependency], new: Sequence[Dependency]) -> None:
         for dependency in old:
@@ -139,10 +160,6 @@ class HostIndex:
         self._transitions.track(key, transition_times, unix_now)
         return row
 
-    def list_rows_needing_attention(self) -> Sequence[HostRow]:
-        """Return the rows of the hosts with a problem. Thousands of healthy hosts don't slow this down."""
-        return list(self._needing_attention.get(None))
-
     def add_outage_listener(self, listener: Callable[[str], None]) -> None:
         """Call `listener` with the key of each managed certificate whose outages on hosts change."""
         self._outage_listeners.append(listener)
@@ -167,6 +184,15 @@ class HostIndex:
             if prediction.obstacle == alert_key and prediction.at < unix_now + FORECAST_HORIZON_SECONDS:
                 return prediction.at
         return NEVER
+
+    def count_problem_groups(self) -> int:
+        """Return the number of distinct problems."""
+        return len(self._by_problem.groups)
+
+    def list_problem_groups(self, max_per_kind: int | None) -> Sequence[tuple[HostGroupKey, Sequence[HostRow]]]:
+        """Return the most urgent problems of each kind, each with all hosts that have the problem."""
+        keys = (key for kind in HostProblemKind for key, _ in self._problems_by_kind.get(kind)[:max_per_kind])
+        return [(key, tuple(self._by_problem.get(key))) for key in keys]
 
 
 def _place_by_state(row: HostRow) -> Mapping[HostState | None, object]:
@@ -210,5 +236,10 @@ def _place_by_outage_phase(row: HostRow) -> Mapping[OutagePhase, object]:
     return {outage.phase: (outage.sort_key, row.key) for outage in reversed(row.outages)}
 
 
-def _place_needing_attention(row: HostRow) -> Mapping[None, object]:
-    return {None: row.urgency} if row.status.needs_attention else {}
+def _place_by_problem(row: HostRow) -> Mapping[HostGroupKey, object]:
+    return {(problem.kind, problem.details): (problem.rank, row.urgency) for problem in row.problems}
+
+
+def _place_problem_by_kind(ranked: _RankedProblem) -> Mapping[HostProblemKind, object]:
+    (kind, details), sort_key = ranked
+    return {kind: (sort_key, details)}

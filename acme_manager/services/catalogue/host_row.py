@@ -18,6 +18,7 @@ from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
 from acme_manager.services.catalogue.host_health import evaluate_host_problem
 from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor, OutagePhase
+from acme_manager.services.catalogue.host_problems import HostFacts, iter_host_problems
 from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, get_agent_request_deadline
 from acme_manager.util.paging import SortKey
 
@@ -50,6 +51,7 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True, eq=False, weakref=True)
     state: HostState
     urgency: SortKey  # problems first, and among offline hosts the longest offline
     search_text: str
+    problems: Sequence[HostFacts]
     outages: Sequence[HostOutage]  # the earliest of each obstacle, the earliest first
     certificate_outages: Sequence[HostOutage]  # those of managed certificates, the earliest first
     health_problem: HealthProblem | None  # from all other outages
@@ -96,6 +98,7 @@ def build_host_row(
             status.owner,
         ),
         search_text=_build_search_text(status),
+        problems=tuple(iter_host_problems(status)),
         outages=tuple(earliest_outages.values()),
         certificate_outages=certificate_outages,
         health_problem=health_problem,

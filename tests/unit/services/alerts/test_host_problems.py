@@ -126,7 +126,7 @@ async def test_version_that_an_agent_refuses_is_not_called_deploying(shelf: Cata
         refused, pending = [(await shelf.catalogue.get_entry(record.id)).condition for record in CERTIFICATES[:2]]
     assert (refused.severity, refused.runbook_key) == (Severity.WARN, "refused")
     assert "being deployed" in pending.sentence
-    assert await compute_host_alerts([host])[0].title == "web has not installed the certificate a.example"
+    assert (await compute_host_alerts([host]))[0].title == "web has not installed the certificate a.example"
 
 
 async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: CatalogueSetup) -> None:

@@ -64,3 +64,17 @@ async def test_unverified_certificate_does_not_hide_an_outage(monkeypatch):
         (message,) = await report(site, shop, blog)
         assert (message.title, message.severity) == ("web serves an old certificate", Severity.BAD)
         assert len(await site.call("GET", "alerts?q=web", "alice")) >= 2
+
+
+async def test_request_counts_the_groups_that_it_does_not_read_and_receivers_get_all(monkeypatch):
+    monkeypatch.setattr("acme_manager.services.alerts.host_alerts._MAX_GROUPS_PER_KIND_AND_REQUEST", 12)
+    async with open_site(monkeypatch) as site:
+        for number in range(15):
+            host_report = AgentHostReport(host=f"web{number}", undone=(f"step {number} failed",))
+            site.api.services.activity.reports.accept_report("alice", host_report)
+        titles = [alert["title"] for alert in await site.call("GET", "alerts", "alice")]
+        assert len(titles) == 11
+        assert "5 more alerts about hosts" in titles
+        assert await site.call("GET", "alerts", "bob") == []
+        await site.dispatch()
+        assert len(dict(site.sent)["alice"].about) == 15
