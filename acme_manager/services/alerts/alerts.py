@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.rules import find_problems
@@ -13,11 +14,18 @@ _MAX_PROBLEM_CERTIFICATES = 10_000
 class AlertCollector(ProblemSources):
     """Runs the rules on the services of this node."""
 
-    async def list_all_problems(self) -> ProblemList:
+    async def list_all_problems(self, has_receiver: OwnerFilter = lambda _owner: True) -> ProblemList:
         """Return the list that all receivers share. Raises StorageUnavailable."""
         overview = await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=_MAX_PROBLEM_CERTIFICATES)
         forecast = await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
-        state = NodeState(sources=self, scope=ALL_CERTIFICATES, overview=overview, forecast=forecast, is_shared=True)
+        state = NodeState(
+            sources=self,
+            scope=ALL_CERTIFICATES,
+            overview=overview,
+            forecast=forecast,
+            is_shared=True,
+            has_receiver=has_receiver,
+        )
         return await compute_problem_list(state)
 
 

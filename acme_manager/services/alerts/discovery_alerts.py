@@ -40,7 +40,7 @@ async def find_discovered_certificates(state: NodeState) -> Iterable[Problem]:
     """Return the new and the expiring certificates. Each owner has own problems, with only the places that it sees."""
     scopes = [state.scope]
     if state.is_shared:
-        scopes += map(CertificateAccessFilter, await _list_possible_owners(state))
+        scopes += map(CertificateAccessFilter, filter(state.has_receiver, await _list_possible_owners(state)))
     discovery = state.sources.discovery
     problems = list[Problem]()
     for scope in scopes:

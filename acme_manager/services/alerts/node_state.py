@@ -11,6 +11,7 @@ import attrs
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.activity.fetches import CertificateFetchLog
@@ -70,6 +71,7 @@ class NodeState:
     overview: DashboardOverview
     forecast: OutageForecast
     is_shared: bool = False
+    has_receiver: OwnerFilter = lambda _owner: True  # a rule may skip costly work for other owners
 
     @property
     def now(self) -> datetime:

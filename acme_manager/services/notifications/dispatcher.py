@@ -136,7 +136,8 @@ class NotificationDispatcher:
         # Listed before the alerts are computed, so that a check which ends in between can't resolve an alert.
         hidden_keys = await self.alerts.endpoints.list_unverified_alert_keys()
         hidden_keys.update(self.alerts.node_alerts.list_all_keys())
-        problems = await self.alerts.list_all_problems()
+        owners = NamePatternMatcher(pattern for receiver in self.notifier.receivers for pattern in receiver.owners)
+        problems = await self.alerts.list_all_problems(owners.matches_name)
         await self.silencer.end_exceeded_silences(problems)
         async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name

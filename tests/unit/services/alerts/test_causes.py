@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+import trio
 
 from acme_manager.agent.planning.deletions import NO_LONGER_ON_SERVER_REASON
 from acme_manager.domain.certificates.certificate import Certificate
@@ -18,18 +19,22 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable, StorageUnavailable
+from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.hierarchy import to_pem
 from tests.unit.api.issuer_settings import DNS, send
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.alerts.viewers import compute_active_alerts
 from tests.unit.services.endpoints.monitoring import INTERMEDIATE, SHOP, open_monitor
+from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.notifications.scene import Ring
 from tests.unit.services.world import NOW, MovableClock
 
 DAY = timedelta(days=1)
 
 
-def publish(api: Api, domain: str, cause: str = "", *, days_left: float = 20, serial: str = "", **fields) -> None:
+def publish(
+    api: Api, domain: str, cause: str = "", *, days_left: float = 20, serial: str = "", error: str = "refused", **fields
+) -> None:
     serial = serial or domain.encode().hex()
     certificate = Certificate(
         owner="alice",
@@ -43,7 +48,7 @@ def publish(api: Api, domain: str, cause: str = "", *, days_left: float = 20, se
     )
     api.world.state.publish_certificate(certificate)
     if cause:
-        failure = RenewalState(leaf=serial, noted_at=NOW, retry_at=NOW + DAY, failures=3, error="refused", cause=cause)
+        failure = RenewalState(leaf=serial, noted_at=NOW, retry_at=NOW + DAY, failures=3, error=error, cause=cause)
         api.world.state.publish_renewal_state(certificate.key, failure)
 
 
@@ -107,6 +112,39 @@ async def test_storage_explains_only_storage_errors() -> None:
         assert await list_subjects(api) == [["worker a", "worker b"], ["worker bug"]]
         api.services.health.checker.latest = {"storage": "sealed"}
         assert await list_subjects(api) == [["storage", "worker a", "worker b"], ["worker bug"]]
+
+
+async def test_health_check_wakes_interrupted_workers_when_storage_is_back() -> None:
+    async with open_api() as api:
+        wakeup = WakeupEvent()
+        api.services.activity.worker_runs.mark_as_interrupted("hourly", wakeup)
+        api.services.health.checker.latest = {"storage": "sealed"}
+        async with run_in_background(*api.world.base.tasks.on_every_node.loops):
+            with trio.fail_after(60):
+                await wakeup.wait()
+        assert not api.services.health.checker.latest["storage"]
+
+
+async def test_paused_account_explains_only_rate_limit_errors() -> None:
+    async with open_api() as api:
+        pause_new_orders(api.world.budgets, "test", 60)
+        publish(api, "a.test", "rate_limit")
+        publish(api, "caa.test", "caa")
+        assert await list_subjects(api) == [["caa.test"], ["test", "a.test"]]
+
+
+async def test_unusable_plugins_explain_only_the_orders_that_need_them() -> None:
+    async def check_plugins() -> dict[str, str]:
+        return {"plugin policy": "not executable", "dns rfc2136": "not usable"}
+
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/corp", 201, DNS | {"zones": ["dns.test"]})
+        await api.services.health.dependencies.run_probe(check_plugins)
+        publish(api, "dns.test", "dns", dns_challenge="corp")
+        publish(api, "hook.test", "hook", error="a pre-issuance hook failed: plugin 'policy' was not run")
+        publish(api, "rejected.test", "hook", error="the pre-issuance hook 'policy' rejected the order")
+        expected = [["dns rfc2136", "dns.test"], ["plugin policy", "hook.test"], ["rejected.test"]]
+        assert await list_subjects(api) == expected
 
 
 async def test_lost_quorum_lists_the_missing_nodes() -> None:
