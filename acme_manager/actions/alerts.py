@@ -115,7 +115,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
         sources=app_services.alerts.collector, scope=viewer.read_access, overview=overview, forecast=forecast
     )
     problems = await compute_problem_list(state)
-    alerts = limit_host_alerts(await problems.build_alerts(_build_reader(viewer)))
+    alerts = limit_host_alerts(await problems.build_alerts(build_reader(viewer)))
     return VisibleAlerts(alerts=alerts, problems=problems, forecast=forecast, health=health, budgets=budgets)
 
 
@@ -167,7 +167,8 @@ def compute_alert_id(alert: ActiveAlert) -> str:
     return compute_subject_digest(alert.summary.key)
 
 
-def _build_reader(viewer: Viewer) -> Reader:
+def build_reader(viewer: Viewer) -> Reader:
+    """Return a viewer as the reader of alerts."""
     own_token_id = viewer.token.id if viewer.token else ""
     return Reader(
         owner_filter=None if viewer.sees_all else viewer.can_see_owner,

@@ -43,10 +43,20 @@ group = Group(
 _id_argument = click.argument("alert_id", metavar="ID")
 
 
+def _describe_consequences(alert: JsonObject) -> list[str]:
+    lines = [f"Consequence: {consequence['title']}" for consequence in alert.get("consequences", ())]
+    unlisted_count = alert.get("consequence_count", 0) - len(lines)
+    if unlisted_count:
+        lines.append(f"And {format_count(unlisted_count, 'more consequence')}.")
+    return lines
+
+
 def print_alert(alert: JsonObject) -> None:
     """Print an alert with its fix, and the commands that follow it up."""
     print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
     lines = [alert.get("cause", alert["detail"])]  # older servers send only the detail
+    lines.append(alert.get("who_can_fix"))
+    lines += _describe_consequences(alert)
     if alert.get("error"):
         lines.append(f"Error: {alert['error']}")
     if alert.get("silenced_until"):

@@ -30,7 +30,7 @@ def describe_health(health: Health) -> Status:
     level = health.level
     if not health.reasons:
         return Status(level.severity, level.label)
-    reason = _select_main_reason(health)
+    reason = select_main_reason(health)
     reason_label = reason.label or REASON_LABELS[reason.code]
     if level is HealthLevel.AT_RISK and (reason.is_critical or health.severity is Severity.BAD):
         return Status(Severity.BAD, "Critical risk", reason_label, reason.message)
@@ -44,7 +44,7 @@ def describe_certificate(health: Health, condition: CertificateCondition) -> Sta
     return Status(health.level.severity, health.level.label, get_condition_label(condition.code), condition.sentence)
 
 
-def _select_main_reason(health: Health) -> HealthReason:
+def select_main_reason(health: Health) -> HealthReason:
     """Return the reason for the earliest outage. Before an outage, an exposed key and critical reasons come first."""
     if health.level is HealthLevel.OUTAGE:
         return health.reasons[0]

@@ -84,12 +84,15 @@ RULES: Sequence[Rule] = (
     find_host_problems,
     find_certificate_problems,
 )
+_LARGE_RULES = {find_discovered_certificates, find_approval_requests, find_endpoint_problems, find_host_problems}
+RENEWAL_RULES = tuple(rule for rule in RULES if rule not in _LARGE_RULES)
+"""The rules for one certificate's page. The others can find thousands of problems, none of which stops a renewal."""
 
 
-async def find_problems(state: NodeState) -> Sequence[Problem]:
-    """Return the problems of all rules, each with its cause and the time of its outage."""
+async def find_problems(state: NodeState, rules: Sequence[Rule] = RULES) -> Sequence[Problem]:
+    """Return the problems of the rules, each with its cause and the time of its outage."""
     problems = list[Problem]()
-    for rule in RULES:
+    for rule in rules:
         problems += [_add_outage_time(problem, state) for problem in await rule(state)]
     return await link_causes(problems, state)
 

@@ -72,6 +72,7 @@ from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.storage.records import limit_storage_wait
 from acme_manager.web.access.approvals import build_approval_rows_for_queued_request
 from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.certificates.cause import describe_renewal_cause
 from acme_manager.web.certificates.form_helpers import (
     build_retry_request_url,
     get_authorized_certificate,
@@ -204,7 +205,7 @@ async def _render_existing_certificate(
             record.id, offset=page.offset, limit=page.limit, after=page.after
         ),
         **_build_properties_context(viewer, entry, stored_data),
-        **_build_actions_context(
+        **await _build_actions_context(
             viewer, entry, stored_data, is_ordering=bool(attempts and attempt_views[0]["running"])
         ),
         **_build_action_result_context(attempt_views),
@@ -242,7 +243,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
     }
 
 
-def _build_actions_context(
+async def _build_actions_context(
     viewer: Viewer, entry: CatalogueEntry, stored: StoredChainAndVersions, *, is_ordering: bool
 ) -> dict[str, Any]:
     """Return the template context for the buttons, the tabs and the installation guides.
@@ -256,6 +257,7 @@ def _build_actions_context(
     prefers_client = has_both_purposes and parse_query(CertificatePageQuery).usage == CertificatePurpose.CLIENT
     is_for_clients = is_client_only or prefers_client
     permitted = list_permitted_certificate_actions(viewer, entry, is_ordering=is_ordering)
+    cause = await describe_renewal_cause(viewer, entry)
     endpoint = current_server_endpoint()
     guides = build_installation_guides(record, endpoint, client_only=is_for_clients) if permitted.download else ()
     usage = CertificatePurpose.CLIENT if prefers_client else ""
@@ -264,8 +266,8 @@ def _build_actions_context(
     purpose_label = "Server and client" if has_both_purposes else ""
     return {
         "permitted": permitted,
-        "credentials_fix": find_credentials_fix(viewer, entry.certificate, entry.condition),
-        "primary_action": choose_primary_action(entry, permitted, can_install=bool(guides)),
+        "cause": cause,
+        "primary_action": choose_primary_action(entry, permitted, cause, can_install=bool(guides)),
         "is_ordering": is_ordering,
         "tab": _get_selected_tab(has_guides=bool(guides)),
         "tab_links": {tab: build_certificate_page_url(record, tab=tab, usage=usage) for tab in _TABS},

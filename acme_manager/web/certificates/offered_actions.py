@@ -10,9 +10,11 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import can_move_from_issuer, needs_another_issuer
 from acme_manager.actions.certificates.details import can_download_private_key
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
 from acme_manager.services.catalogue.views import CatalogueEntry
+from acme_manager.web.certificates.cause import RenewalCause
 
 _IMPORT_CODES = frozenset({ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED})
 
@@ -26,7 +28,7 @@ class PrimaryAction(enum.StrEnum):
     MOVE = "move"
     IMPORT = "import"
     EDIT = "edit"
-    FIX_DNS_CREDENTIALS = "fix_dns_credentials"
+    FIX_CAUSE = "fix_cause"
     VIEW_HOSTS = "view_hosts"
     INSTALL = "install"
 
@@ -60,24 +62,35 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
     )
 
 
-def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *, can_install: bool) -> PrimaryAction:
+def choose_primary_action(
+    entry: CatalogueEntry, permitted: PermittedActions, cause: RenewalCause | None, *, can_install: bool
+) -> PrimaryAction:
     """Return the action that fixes the most urgent problem. A healthy certificate that is in use needs none."""
     condition = entry.condition
     if condition.code is ConditionCode.KEY_DISCLOSED and not condition.error and permitted.update:
         return PrimaryAction.REPLACE_KEY
     if entry.certificate.imported and condition.code in _IMPORT_CODES and permitted.update:
         return PrimaryAction.IMPORT
-    if needs_another_issuer(condition, entry.certificate.next_issuer):
-        return PrimaryAction.MOVE if permitted.move else PrimaryAction.NONE
+    if cause is not None or needs_another_issuer(condition, entry.certificate.next_issuer):
+        return _choose_action_for_blocked_renewal(entry, permitted, cause)
     if condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.DNS:
-        return PrimaryAction.FIX_DNS_CREDENTIALS
+        return PrimaryAction.NONE
     if condition.remedy in {ConditionRemedy.RENEW, ConditionRemedy.DNS} and permitted.renew:
         return PrimaryAction.RENEW
     if condition.remedy is ConditionRemedy.CHANGE and permitted.update:
         return PrimaryAction.EDIT
-    if entry.deployment.severity.needs_attention:
+    if entry.deployment.severity.needs_attention or any(reason.host for reason in entry.health.reasons):
         return PrimaryAction.VIEW_HOSTS
     is_unused = entry.deployment.state is DeploymentState.NOT_REPORTED
-    if is_unused and can_install and not condition.severity.needs_attention:
+    if is_unused and can_install and not (condition.severity.needs_attention or entry.health.reasons):
         return PrimaryAction.INSTALL
     return PrimaryAction.NONE
+
+
+def _choose_action_for_blocked_renewal(
+    entry: CatalogueEntry, permitted: PermittedActions, cause: RenewalCause | None
+) -> PrimaryAction:
+    is_issuer_unusable = cause is None or cause.alert_key == ISSUER_ALERT_PREFIX + entry.certificate.next_issuer
+    if is_issuer_unusable and permitted.move:
+        return PrimaryAction.MOVE
+    return PrimaryAction.FIX_CAUSE if cause is not None and cause.fix is not None else PrimaryAction.NONE

@@ -42,7 +42,7 @@ from acme_manager.domain.certificates.titles import (
     build_page_url,
 )
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
-from acme_manager.domain.problems.active_alert import ActiveAlert
+from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
@@ -94,6 +94,7 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
     group: CertificateProblemGroup | None = None
     history: FailureHistory | None = None
     consequences: Sequence[ActiveAlert] = ()
+    consequence_count: int = 0
     who_can_fix: str = ""
 
 
@@ -114,6 +115,9 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
     alert_id = compute_alert_id(alert)
     silence = silences.get(alert_id)
     actions = list(row.actions)
+    affected = get_certificate_group(alert.problems) if group is None else None
+    if affected is not None:
+        actions += _list_group_actions(viewer, affected, list_link="")
     if viewer.session is not None:
         issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
@@ -124,7 +128,8 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
         row,
         actions=actions,
         silenced_until=silence.expires_at if silence else None,
-        consequences=alert.consequences,
+        consequences=alert.consequences[:MAX_LISTED_CONSEQUENCES],
+        consequence_count=len(alert.consequences),
         who_can_fix=alert.who_can_fix,
     )
 
@@ -169,14 +174,19 @@ def _build_summary_alert(kind: str, alerts: Sequence[ActiveAlert]) -> ActiveAler
     return ActiveAlert(roots=[remainder], reader=alerts[0].reader, at=alerts[0].at)
 
 
+def build_page_action(alert: Alert) -> AlertAction:
+    """Return the link to the page on which an alert is fixed."""
+    link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
+    return AlertAction(alert.action or link_text, alert.page)
+
+
 def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     actions = []
     deleted_id = find_certificate_to_restore(viewer, alert)
     if deleted_id is not None and viewer.session is not None:
         actions.append(AlertAction("Restore…", build_certificate_page_url(deleted_id)))
     if alert.page:
-        link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
-        actions.append(AlertAction(alert.action or link_text, alert.page))
+        actions.append(build_page_action(alert))
     if alert.runbook_link:
         actions.append(AlertAction("Troubleshooting", alert.runbook_link))
     return AlertRow(
@@ -253,7 +263,7 @@ def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_lin
     fields = build_certificate_query_params(group.first.id)
     if any(map(can_retry, group.cases)) and _may_change(viewer, Scope.UPDATE, group.first.id):
         yield AlertAction("Retry all", "certificates-retry", fields)
-    if len(group.certificate_cases) > 1:
+    if list_link and len(group.certificate_cases) > 1:
         yield AlertAction("View certificates", list_link)
     if not group.certificate_cases and _may_change(viewer, Scope.CREATE, group.first.id):
         yield AlertAction("Dismiss all", "certificates-dismiss", fields)

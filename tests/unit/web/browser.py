@@ -78,7 +78,7 @@ class Page:
 
     @cached_property
     def root(self) -> Element:
-        return _parse_html(self.body)
+        return parse_html(self.body)
 
     @property
     def text(self) -> str:
@@ -292,7 +292,7 @@ class _Parser(HTMLParser):
         self._open[-1].parts.append(data)
 
 
-def _parse_html(text: str) -> Element:
+def parse_html(text: str) -> Element:
     parser = _Parser()
     parser.feed(text)
     parser.close()

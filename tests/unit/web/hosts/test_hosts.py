@@ -188,4 +188,15 @@ async def test_host_with_a_missing_chain_or_an_incomplete_check_is_not_healthy()
         assert table_rows["web"].startswith("web Chain not served")
         assert table_rows["mail"].startswith("mail Not verifiable")
         certificates = await (await administrator(api)).get("certificates")
-        assert "Not deployed 0/2" in certificates.root.text
+        assert "Outage Chain not served 0 of 2 hosts" in certificates.root.text
+
+
+async def test_expired_current_version_has_the_same_status_in_the_header_and_in_its_row() -> None:
+    async with open_api() as api:
+        expired = certificate("a.example", age=91)
+        api.world.state.publish_certificate(expired)
+        probe = ServedCertificateProbe(ok=True, serial=expired.serial)
+        report(api, "alice", "web1", installed_certificate("a.example", served=probe))
+        page = await open_host_page(await administrator(api), "web1")
+        for part in ("host-head", "deployments"):
+            assert page.id(part).one(class_="status").text == "Expired on host"

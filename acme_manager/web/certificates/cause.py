@@ -1,0 +1,58 @@
+"""The cause of a failed or blocked renewal, as a certificate's page shows it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.alerts import build_reader
+from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.health.status import select_main_reason
+from acme_manager.domain.problems.active_alert import HIDDEN_CAUSE_NOTE, ActiveAlert
+from acme_manager.domain.problems.visibility import can_see
+from acme_manager.domain.text.sentences import format_as_sentence
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.alerts.certificate_cause import find_renewal_cause
+from acme_manager.services.catalogue.views import CatalogueEntry
+from acme_manager.web.overview.alerts import AlertAction, build_page_action
+from acme_manager.web.setup.credentials_links import find_credentials_fix, has_working_credentials
+
+
+class RenewalCause(msgspec.Struct, frozen=True, kw_only=True):
+    """What must be fixed before a renewal can work. `fix` is None if the viewer may not fix the cause."""
+
+    alert_key: str = ""
+    sentence: str = ""
+    explains_condition: bool = False  # if not, the cause only threatens a later renewal
+    fix: AlertAction | None = None
+
+
+async def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry) -> RenewalCause | None:
+    """Return the cause, if it lies outside the certificate. The button is that of the cause's alert."""
+    services = current_services()
+    now = services.clock.now()
+    root = await find_renewal_cause(services.alerts.collector, entry, now)
+    if root is None:
+        return _find_credentials_cause(viewer, entry)
+    explains_condition = select_main_reason(entry.health).code != ReasonCode.RENEWAL_BLOCKED
+    reader = build_reader(viewer)
+    if not can_see(reader, root.subject):
+        return RenewalCause(alert_key=root.key, explains_condition=explains_condition, sentence=HIDDEN_CAUSE_NOTE)
+    alert = ActiveAlert(roots=[root], reader=reader, at=now).summary
+    may_fix = viewer.admin or (bool(alert.owner) and viewer.can_manage_tokens(alert.owner))
+    return RenewalCause(
+        alert_key=root.key,
+        explains_condition=explains_condition,
+        sentence=format_as_sentence(alert.title),
+        fix=build_page_action(alert) if may_fix and alert.page else None,
+    )
+
+
+def _find_credentials_cause(viewer: Viewer, entry: CatalogueEntry) -> RenewalCause | None:
+    """Return a cause for DNS credentials that are missing or rejected, but have no alert of their own."""
+    link = find_credentials_fix(viewer, entry.certificate, entry.condition)
+    if link is not None:
+        return RenewalCause(fix=AlertAction(link.text, link.url))
+    if entry.condition.cause == "credentials" and not has_working_credentials(entry.certificate):
+        return RenewalCause(fix=AlertAction("Check DNS credentials", "dns") if viewer.admin else None)
+    return None

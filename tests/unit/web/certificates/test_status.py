@@ -1,0 +1,121 @@
+"""A certificate has one status, its page has one banner, and the main button leads to the cause."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from msgspec.structs import replace
+
+from acme_manager.admin_cli.status import format_status
+from acme_manager.domain.health.health import HealthReason, evaluate_health
+from acme_manager.domain.health.status import describe_health
+from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.times import format_go_time
+from acme_manager.errors import IssuerUnavailable
+from tests.unit.access.caller import Caller
+from tests.unit.access.principals import Principal
+from tests.unit.access.scene import DOMAIN, Scene, open_scene
+from tests.unit.admin_cli.cli import Cli
+from tests.unit.api.served import serving
+from tests.unit.services.world import NOW
+from tests.unit.web.browser import Element, parse_html
+
+PAGE = f"certificate?owner=shop&issuer=test&domain={DOMAIN}"
+
+
+async def read_page(scene: Scene, address: str, principal: Principal = Principal.ADMINISTRATOR) -> Element:
+    return parse_html((await scene.send(principal, "GET", f"/ui/{address}", "", None)).text)
+
+
+async def list_main_buttons(scene: Scene, principal: Principal = Principal.ADMINISTRATOR) -> list[str]:
+    return [button.text for button in (await read_page(scene, PAGE, principal)).all(class_="primary")]
+
+
+async def break_dns_credentials(scene: Scene) -> None:
+    fields = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "acme", "RFC2136_TSIG_SECRET": "c2VjcmV0"}
+    await Caller(scene).send(
+        "PUT", "/dns/credentials/shop", {"provider": "rfc2136", "zones": [DOMAIN], "fields": fields}, 201
+    )
+    publish_dns_certificate(scene, remaining_days=30)
+    record_dns_test(scene, "bad key")
+
+
+def publish_dns_certificate(scene: Scene, *, remaining_days: int) -> None:
+    expires = format_go_time(NOW + timedelta(days=remaining_days))
+    scene.world.state.publish_certificate(
+        replace(scene.certificate, dns_challenge="auto", http_challenge="", expires=expires)
+    )
+
+
+def record_dns_test(scene: Scene, error: str) -> None:
+    credentials = scene.services.settings.config.dns_credentials["shop"]
+    scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, error)
+
+
+def fail_renewal(scene: Scene) -> None:
+    failure = RenewalState(
+        leaf=scene.certificate.fingerprint, failures=3, error="bad key", cause="credentials", retry_at=NOW
+    )
+    scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+
+
+async def test_main_button_fixes_the_cause_if_the_viewer_may(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        await break_dns_credentials(scene)
+        assert await list_main_buttons(scene) == ["Edit DNS credentials"]
+        fail_renewal(scene)
+        assert await list_main_buttons(scene) == ["Edit DNS credentials"]
+        assert await list_main_buttons(scene, Principal.MEMBER) == []
+        record_dns_test(scene, "")
+        assert await list_main_buttons(scene, Principal.MEMBER) == ["Renew now"]
+        record_dns_test(scene, "bad key")
+        publish_dns_certificate(scene, remaining_days=0)
+        assert await list_main_buttons(scene) == ["Edit DNS credentials"]
+
+
+async def test_interfaces_show_one_status_and_the_cause_with_its_consequence(tmp_path):
+    async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
+        await break_dns_credentials(scene)
+        fail_renewal(scene)
+        cli = Cli(scene, server.url)
+        for command in ("certificate list", f"certificate show {DOMAIN}", "health", f"search {DOMAIN}"):
+            assert "At risk: Renewal failed" in await cli.text(command)
+        for address in (PAGE, "certificates", "health"):
+            assert "At risk Renewal failed" in (await read_page(scene, address)).text
+        (alert,) = await Caller(scene).get("/alerts?q=credentials")
+        assert f"Consequence: Renewal failed: {DOMAIN}" in await cli.text(f"alert show {alert['id']}")
+        assert (await read_page(scene, "")).one(class_="consequences").text == f"Renewal failed: {DOMAIN}"
+        (row,) = [
+            row
+            for row in (await read_page(scene, "", Principal.MEMBER)).all(class_="alert")
+            if "Renewal failed" in row.text
+        ]
+        assert "An administrator" in row.one(class_="alert-main").text
+        assert not row.one(class_="alert-action").text
+
+        scene.services.issuer_health.record_check("test", IssuerUnavailable("no connection"))
+        banner = (await read_page(scene, PAGE)).one(id="certificate-page").one(class_="note")
+        assert banner.text.count("DNS credentials shop") == 1
+        assert "Issuer test is unavailable" in banner.one(class_="other-notice").text
+
+
+def test_each_label_has_one_color_and_an_exposed_key_precedes_other_risks():
+    failing = HealthReason(code="failing", message="", outage_at=NOW + timedelta(days=9))
+    exposed = HealthReason(code="key_disclosed", message="", is_critical=True)
+    for reasons, days, expected in (
+        ([], 0, ("quiet", "Not verified")),
+        ([failing], 0, ("warn", "At risk: Renewal failed")),
+        ([failing], 8, ("bad", "Critical risk: Renewal failed")),
+        ([failing, exposed], 0, ("bad", "Critical risk: Key exposed")),
+        ([failing, exposed], 9, ("bad", "Outage: Renewal failed")),
+    ):
+        status = describe_health(evaluate_health(reasons, NOW + timedelta(days=days)))
+        assert (status.severity, status.text) == expected
+
+
+def test_cli_formats_the_status_from_an_older_server():
+    certificate = {"status": "failing", "status_label": "Renewal failed", "severity": "warning"}
+    health = {"label": "At risk", "severity": "warning"}
+    assert format_status(certificate).value == "Renewal failed"
+    assert format_status({**certificate, "health": health}).value == "At risk: Renewal failed"
+    assert format_status({"status": "offline", "severity": "warning"}).value == "offline"
