@@ -114,7 +114,7 @@ _EXPORT_COLUMNS = (  # scripts rely on the order
     *COLUMNS.values(),
     *_EXPORT_ONLY_COLUMNS,
     DEPLOYMENT_COLUMN,
-    CertificateTableColumn(key="status", label="Status", text=attrgetter("export_status")),
+    CertificateTableColumn(key="status", label="Status", text=attrgetter("own_status.label")),
     CertificateTableColumn(key="deployment_status", label="Deployment", text=attrgetter("deployment.label")),
     CertificateTableColumn(key="sha256", label="SHA-256 fingerprint", text=_format_sha256_cell),
     CertificateTableColumn(key="health", label="Health", text=attrgetter("health.level")),

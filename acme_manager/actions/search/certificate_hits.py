@@ -37,10 +37,12 @@ _MAX_LISTED_HOSTS = 20
 async def build_current_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
     """Return a current certificate's result, with the same status as in the certificate list."""
     record = entry.certificate
+    deployment = entry.deployment
     return replace(
         await _build_record_hit(viewer, record, record.serial, record.fingerprint),
         expires_at=format_optional_time(record.expires),
         status=(entry.status.severity, entry.status.text),
+        deployment_problem=(deployment.severity, deployment.label) if deployment.severity.needs_attention else None,
     )
 
 

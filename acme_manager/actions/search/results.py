@@ -35,6 +35,7 @@ class SearchHit(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""
     detail: str = ""
     status: tuple[Severity, str] | None = None
+    deployment_problem: tuple[Severity, str] | None = None  # only for JSON
     serial: str = ""
     expires_at: str | None = None
     hosts: Sequence[str] = ()

@@ -1,4 +1,8 @@
-"""The state of a certificate itself and of its deployment, for filters and exports. Pages show status.py."""
+"""The status of a certificate itself, and the status of its deployment.
+
+A condition (condition.py) is only the most urgent problem of the two. Filters, CSV and JSON have both.
+People see one status instead: see status.py.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,14 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 
 _HOST_PROBLEM_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 _VALID_CODES = frozenset({ConditionCode.ARRIVING, ConditionCode.ISSUED, ConditionCode.UNSEEN, ConditionCode.FINE})
+
+
+class CertificateStatus(msgspec.Struct, frozen=True, gc=False):
+    """The status of a certificate, whatever its hosts serve."""
+
+    severity: Severity
+    label: str
+    explanation: str = ""
 
 
 class DeploymentState(enum.StrEnum):
@@ -62,11 +74,15 @@ class DeploymentSummary(msgspec.Struct, frozen=True, gc=False):
         return DEPLOYMENT_BADGES[self.state][1]
 
 
-def evaluate_export_status(condition: CertificateCondition, inputs: ConditionInputs, now: datetime) -> str:
-    """Return the column `status` of the CSV export, which ignores hosts. `condition` must belong to `inputs`."""
+def evaluate_certificate_status(
+    condition: CertificateCondition, inputs: ConditionInputs, now: datetime
+) -> CertificateStatus:
+    """Return a certificate's own status. `condition` is the result of `evaluate_condition` for these inputs."""
     if condition.code in _HOST_PROBLEM_CODES:  # which can hide a less urgent problem of the certificate
         condition = evaluate_condition(replace(inputs, hosts={}, predecessor_end=None, never_delivered=()), now)
-    return "Valid" if condition.code in _VALID_CODES else get_condition_label(condition.code)
+    if condition.code in _VALID_CODES:
+        return CertificateStatus(Severity.GOOD, "Valid")
+    return CertificateStatus(condition.severity, get_condition_label(condition.code), condition.sentence)
 
 
 def summarize_deployment(inputs: ConditionInputs, now: datetime) -> DeploymentSummary:

@@ -19,8 +19,8 @@ from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.certificate_status import (
+    evaluate_certificate_status,
     evaluate_deployment_state,
-    evaluate_export_status,
     summarize_deployment,
 )
 from acme_manager.domain.health.condition import (
@@ -566,7 +566,7 @@ class CertificateCatalogue:
             certificate=row.certificate,
             condition=condition,
             health=row.health,
-            export_status=evaluate_export_status(condition, facts, now),
+            own_status=evaluate_certificate_status(condition, facts, now),
             deployment=summarize_deployment(facts, now),
             plan=facts.plan,
             timeline=None if facts.validity is None else build_timeline(facts.validity, facts.plan, now),

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.field_filter import CertificateFieldFilter
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.health.certificate_status import DeploymentSummary
+from acme_manager.domain.health.certificate_status import CertificateStatus, DeploymentSummary
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, IssuanceAttempt
 from acme_manager.domain.health.health import Health
 from acme_manager.domain.health.status import Status, describe_certificate
@@ -121,7 +121,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     certificate: Certificate
     condition: CertificateCondition
     health: Health
-    export_status: str
+    own_status: CertificateStatus = msgspec.field(name="status")  # for CSV and JSON
     deployment: DeploymentSummary
     plan: RenewalPlan | None
     timeline: CertificateTimeline | None

@@ -11,8 +11,10 @@ from acme_manager.actions.alerts import can_move_from_issuer, needs_another_issu
 from acme_manager.actions.certificates.details import can_download_private_key
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.health.status import select_main_reason
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.web.certificates.cause import RenewalCause
 
@@ -71,6 +73,8 @@ def choose_primary_action(
         return PrimaryAction.REPLACE_KEY
     if entry.certificate.imported and condition.code in _IMPORT_CODES and permitted.update:
         return PrimaryAction.IMPORT
+    if condition.severity is not Severity.BAD and entry.health.reasons and select_main_reason(entry.health).host:
+        return PrimaryAction.VIEW_HOSTS
     if cause is not None or needs_another_issuer(condition, entry.certificate.next_issuer):
         return _choose_action_for_blocked_renewal(entry, permitted, cause)
     if condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.DNS:
@@ -79,7 +83,7 @@ def choose_primary_action(
         return PrimaryAction.RENEW
     if condition.remedy is ConditionRemedy.CHANGE and permitted.update:
         return PrimaryAction.EDIT
-    if entry.deployment.severity.needs_attention or any(reason.host for reason in entry.health.reasons):
+    if entry.deployment.severity.needs_attention:
         return PrimaryAction.VIEW_HOSTS
     is_unused = entry.deployment.state is DeploymentState.NOT_REPORTED
     if is_unused and can_install and not (condition.severity.needs_attention or entry.health.reasons):

@@ -152,7 +152,7 @@ async def _build_key_figures(
             overview.failed_renewal_count,
             "Failed renewals",
             build_page_url("certificates", reason=",".join(FAILED_RENEWAL_CODES)),
-            Severity.BAD,
+            HealthLevel.AT_RISK.severity,
             "including overdue renewals",
         ),
         await _build_approval_or_host_figure(viewer),

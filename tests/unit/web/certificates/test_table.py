@@ -254,7 +254,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
         admin = await administrator(api)
         for query, expected in (
             ("deployment=expired", "valid.example Outage Expired on host 0 of 1 host in 80 days"),
-            ("deployment=outdated", "failing.example At risk Renewal failed 0 of 1 host in 80 days"),
+            ("deployment=outdated", "failing.example At risk Outdated on host 0 of 1 host in 80 days"),
             ("deployment=none", "unused.example Not verified Not reported in 80 days"),
             ("deployment=expired&columns=condition", "valid.example Outage Expired on host"),
         ):
@@ -262,6 +262,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
             assert row.text.startswith(expected)
         assert "Outdated or expired on host" in (await admin.get("certificates")).id("certificate-list").text
         assert "valid.example alice Outage: Expired on host" in (await admin.get("find?q=valid.example")).text
-        for record, action in ((valid, "View affected hosts"), (failing, "Renew now")):
+        for record in (valid, failing):
             page = await admin.get(f"certificate?owner=alice&issuer=test&domain={record.domain}")
-            assert page.id("certificate-page").one(class_="primary").text == action
+            assert page.id("certificate-page").one(class_="primary").text == "View affected hosts"
+        assert "The renewal is failing" in page.root.one(class_="other-notice").text

@@ -32,11 +32,11 @@ async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
         )
         scene.world.state.publish_renewal_state(scene.certificate.key, failure)
         scene.services.issuer_health.record_check("test", IssuerUnavailable("no connection"))
-        (alert,) = await Caller(scene).get("/alerts?q=errno")
-        assert alert["cause"] == "The renewal is failing. Issuer test is unavailable."
-        assert (alert["error"], alert["move_from_issuer"]) == ("errno 111", "test")
+        (alert,) = await Caller(scene).get("/alerts?q=unavailable")
+        assert [consequence["title"] for consequence in alert["consequences"]] == [f"Renewal failed: {DOMAIN}"]
+        assert alert["move_from_issuer"] == "test"
         overview = await read_page(scene, "")
-        assert overview.index(MOVE) < overview.index("Retry now")
+        assert overview.index(MOVE) < overview.index("Retry all")
         for address in ("", "issuer?name=test", f"certificate?owner=shop&issuer=test&domain={DOMAIN}"):
             assert MOVE in await read_page(scene, address)
             assert MOVE not in await read_page(scene, address, Principal.MEMBER)
