@@ -103,7 +103,7 @@ class DeploymentCauses:
             return ""
         deployment = self._get_deployment(host, certificate_key)
         if deployment.installed.is_server_version_refused(host.undone):
-            return self._manual_steps[host.alert_key]
+            return self._manual_steps.get(host.alert_key, "")
         if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
             return self._stopped_agents.get(host.alert_key, "")
         served = deployment.installed.served
@@ -119,7 +119,8 @@ class DeploymentCauses:
         if NO_LONGER_LISTED_ERROR in reason:
             for deployment in host.deleted:
                 if subject in {deployment.id.key.partition("/")[2], deployment.installed.domain}:
-                    return self._deployments[deployment.id.key][host.name].key
+                    deletion = self._deployments[deployment.id.key].get(host.name)  # a request may not read all hosts
+                    return deletion.key if deletion else ""
         for identity in (subject, subject.partition(" ")[2]):
             certificate_key = f"{host.owner}/{identity}"
             if certificate_key in self._certificates:
