@@ -102,7 +102,7 @@ async def test_without_quorum_page_explains_impact_and_hides_actions() -> None:
         assert "The cluster is read-only at the moment 1 of 3 voters in reach." in page.said
         assert not [link for link in page.root.all("a") if link["href"].startswith("cluster-forget")]
         assert "No contact with node-2" in home.text
-        assert "remove it on the Cluster page (this needs a leader)" in home.text
+        assert "1 alert needs attention" in home.text, "the missing nodes are listed below the lost quorum"
 
 
 async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
