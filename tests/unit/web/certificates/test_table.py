@@ -265,4 +265,4 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
         for record in (valid, failing):
             page = await admin.get(f"certificate?owner=alice&issuer=test&domain={record.domain}")
             assert page.id("certificate-page").one(class_="primary").text == "View affected hosts"
-        assert "The renewal is failing" in page.root.one(class_="other-notice").text
+        assert "The renewal is failing" in page.id("notice-1").text
