@@ -94,7 +94,8 @@ class OrderCauses:
             reason = self._cluster_state.bulk_requirements_for(case.about).hold_reason
             keys = (f"operation {operation.id}" for operation in self._cluster_state.open_operations)
             return self._installation.find_active(*(key for key in keys if f"{key} " in reason))
-        if condition.runbook_key == "late":
+        # An expiry may be much older than the present failure, which must not hide the outage.
+        if condition.runbook_key == "late" and condition.code is not ConditionCode.EXPIRED:
             return self._installation.find_active("storage", NO_LEADER_ALERT_KEY, "worker renewal")
         if condition.code is ConditionCode.WAITING and self._cluster_state.get_renewal_state(case.about).waits_for:
             return self._find_rate_limit(case)

@@ -176,17 +176,16 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
         assert status_title(page) == "Outage in progress"
         assert page.id("status").text.startswith("Outage in progress Clients get TLS errors for ")
         assert page.id("alerts-title").text == f"Alerts {len(alerts)}"
-        unreachable = next(one for title, one in alerts.items() if "and 39 more" in title)
-        assert unreachable.one(class_="alert-text").text == "The renewal is failing. Issuer test is unavailable."
-        assert "the CA can't be reached: connection refused" in unreachable.one("details").text
-        assert "next attempt in" in unreachable.text
-        assert unreachable.one("h3").one("a")["href"] == "certificates?condition=failing&issuer=test"
+        consequences = alerts["Issuer test is unavailable"].one(class_="consequences").all("a")
+        (failed,) = (link for link in consequences if link.text.endswith("and 30 more"))
+        assert failed["href"] == "certificates?condition=failing&issuer=test"
         unknown = next(one for title, one in alerts.items() if title.startswith("Unknown expiry"))
         move, renew = unknown.all("form")
         assert (move["action"], renew["action"]) == ("operation-new", "certificate-renew")
         assert [field["name"] for field in renew.all("input")] == ["form_token", "owner", "issuer", "domain"]
         dns = next(one for one in alerts.values() if "NXDOMAIN" in one.text)
         assert "ns1.example (192.0.2.1): has no such record" in dns.text
+        assert "next attempt in" in dns.text
         asked = next(one for title, one in alerts.items() if title == "Request failed: new.shop.example")
         again = "certificate-request?owner=team01&domain=new.shop.example&issuer=test"
         assert asked.one(class_="alert-action").one("a")["href"].startswith(f"{again}&replaces=")
