@@ -231,13 +231,15 @@ def list_due_notifications(
     Each recurrence doubles the second delay. With `incidents`, each notification opens an incident at the receiver, and
     one resolution closes it once all of its alerts have ended. A dismissed alert ends without being fixed.
     """
-    new_by_cause: dict[str, list[Notification]] = {}
+    unsent_by_cause: dict[str, list[tuple[Alert, TrackedAlert]]] = {}
     for key, tracked in state.problems.items():
-        has_lasted = key in alerts and (alerts[key].urgent or unix_now - tracked.since >= delay_seconds)
-        if has_lasted and not tracked.delivered and not is_retry_delayed(state, key, unix_now):
-            new_by_cause.setdefault(alerts[key].cause or key, []).append(
-                _build_alert_notification(alerts[key], tracked, unix_now, base_url)
-            )
+        if key in alerts and not tracked.delivered and not is_retry_delayed(state, key, unix_now):
+            unsent_by_cause.setdefault(alerts[key].cause or key, []).append((alerts[key], tracked))
+    due_groups = [  # an alert that is due takes the younger alerts with the same cause along
+        [_build_alert_notification(alert, tracked, unix_now, base_url) for alert, tracked in unsent]
+        for unsent in unsent_by_cause.values()
+        if any(alert.urgent or unix_now - tracked.since >= delay_seconds for alert, tracked in unsent)
+    ]
     sent_by_id: dict[str, list[tuple[str, TrackedAlert]]] = {}
     unresolved_ids = set[str]()
     for key, tracked in state.problems.items():
@@ -258,8 +260,8 @@ def list_due_notifications(
         if notification_id not in unresolved_ids
     ]
     return [
-        *_merge_notifications_if_many([_merge_same_cause_notifications(group) for group in new_by_cause.values()]),
-        *(resolutions if incidents else _merge_notifications_if_many(resolutions)),
+        *_merge_notifications_if_many([_merge_same_cause_notifications(group) for group in due_groups]),
+        *(resolutions if incidents else _merge_resolutions(resolutions, state)),
     ]
 
 
@@ -333,6 +335,21 @@ def _merge_same_cause_notifications(notifications: Sequence[Notification]) -> No
     return _build_merged_notification(
         notifications, title, text, "", "Alerts with the same cause:", *_format_title_list(others)
     )
+
+
+def _merge_resolutions(resolutions: Sequence[Notification], state: NotificationState) -> Sequence[Notification]:
+    """Return a single resolution for the alerts that have shared a notification, and end together."""
+    if len(resolutions) > _MAX_SEPARATE_NOTIFICATIONS:
+        return _merge_notifications_if_many(resolutions)
+    groups: dict[str, list[Notification]] = {}
+    for resolution in resolutions:
+        groups.setdefault(state.problems[resolution.about[0]].within or resolution.id, []).append(resolution)
+    merged = []
+    for group in groups.values():
+        first, *others = group
+        title = f"{first.title}, and {len(others)} more"
+        merged.append(_build_merged_notification(group, title, *_format_title_list(group)) if others else first)
+    return merged
 
 
 def _merge_notifications_if_many(notifications: Sequence[Notification]) -> Sequence[Notification]:

@@ -103,7 +103,9 @@ def get_silence_scope(problem: Problem) -> tuple[str, str]:
     Problems that earlier releases silenced one by one have their own scope, even if they now share an alert.
     """
     facts = problem.facts
+    if isinstance(facts, CertificateProblem):
+        return "\0".join(("certificates", *facts.cause)), problem.caused_by
     is_host_group = isinstance(facts, HostFacts) and facts.kind is not HostProblemKind.DELETED
-    if is_host_group or isinstance(facts, CertificateProblem | EndpointStatus):
+    if is_host_group or isinstance(facts, EndpointStatus):
         return problem.group_key, problem.caused_by
     return problem.key, ""

@@ -121,7 +121,12 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def zone(self) -> str:
         """The DNS zone that has the problem; empty if the cause is not a zone."""
-        return guess_dns_zone(self.first.domain) if self.condition.cause in _ZONE_CAUSES else ""
+        if self.condition.cause not in _ZONE_CAUSES:
+            return ""
+        zone = guess_dns_zone(self.first.domain)
+        if self.condition.runbook_key != "DNS provider unavailable":
+            return zone
+        return zone if all(guess_dns_zone(case.domain) == zone for case in self.cases) else ""
 
     @property
     def retryable_cases(self) -> Sequence[CertificateProblem]:

@@ -85,7 +85,7 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
 
 
 def _format_text(alert: ActiveAlert) -> str:
-    text = f"{alert.summary.detail} {alert.who_can_fix}".strip()
+    text = f"{alert.summary.detail}\n\n{alert.who_can_fix}".strip()
     if not alert.consequences:
         return text
     lines = [f"- {consequence.summary.title}" for consequence in alert.consequences[:MAX_LISTED_CONSEQUENCES]]

@@ -57,7 +57,7 @@ class ProblemList:
         """Return one alert for each cause, with the problems that the reader may see.
 
         A problem for which `stands_alone` is true is not moved below its cause. A receiver gets an alert in one share
-        for each notification key, and the shares that are due together are sent as one notification.
+        for each notification key, and the unsent shares are sent as one notification.
         """
 
         def get_share(problem: Problem) -> str:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import trio
+
 from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.clock_skew import ClockJumpDetector
 from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.services.alerts.alerts import AlertCollector
@@ -17,6 +20,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import WakeupEvent
 
 _DISPATCH_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
+_CLOCK_COMPARISON_SECONDS = 25.0  # the clock monitor needs one run to notice a jump, and another to compare clocks
 
 
 def make_notifier_and_dispatcher(
@@ -55,11 +59,19 @@ def make_notifier_and_dispatcher(
         deps=deps,
         record_in_audit_log=record_alert_in_audit_log,
     )
+    clock_jumps = ClockJumpDetector()
+
+    async def send_due_notifications() -> None:
+        # After a jump, much looks long overdue, and would be sent before the clock is known to be the cause.
+        if clock_jumps.measure_jump(context.clock.now().timestamp(), trio.current_time()) > 0:
+            await trio.sleep(_CLOCK_COMPARISON_SECONDS)
+        await dispatcher.send_due_notifications()
+
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()
     deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))
     if not deps.is_test_copy:
         deps.tasks.on_every_node.add_periodic_worker(
-            interval, "notifications", dispatcher.send_due_notifications, receivers_changed
+            interval, "notifications", send_due_notifications, receivers_changed
         )
     return notifier

@@ -56,6 +56,7 @@ def build_renewal_services(
         metrics=metrics,
         interval=interval,
     )
+    tasks.recheck_triggers.append(renewals.wakeup)  # a changed issuer can make renewals due
     renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
     tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
     return RenewalServices(plans=plans, scheduler=renewals, crls=crl_worker)

@@ -105,13 +105,20 @@ class DeploymentCauses:
         if deployment.installed.is_server_version_refused(host.undone):
             return self._manual_steps.get(host.alert_key, "")
         if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
-            return self._stopped_agents.get(host.alert_key, "")
+            return self._stopped_agents.get(host.alert_key) or self._find_failed_fetch(host, certificate_key)
         served = deployment.installed.served
         if served is None or served.lacks_name or certificate_key not in self._certificates:
             return ""
         key, case = self._certificates[certificate_key]
         is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(served.serial, case.about.serial)
         return key if is_explained else ""
+
+    def _find_failed_fetch(self, host: HostStatus, certificate_key: str) -> str:
+        """Return the problem with which the agent reports that it could not fetch or install the current version."""
+        prefix = f"fetch {certificate_key.partition('/')[2]}: "
+        if any(step.startswith(prefix) and not self._find_manual_step_cause(host, step) for step in host.undone):
+            return self._manual_steps.get(host.alert_key, "")
+        return ""
 
     def _find_manual_step_cause(self, host: HostStatus, step: str) -> str:
         """Return the cause of a step, which agents report as `IDENTITY: REASON` or `ACTION IDENTITY: ERROR`."""

@@ -19,7 +19,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 
 
 async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Problem]:
-    """Return the problems in the same order, with `caused_by` and `awaits_retry`."""
+    """Return the problems in the same order, with `caused_by`, `awaits_retry`, and one `group` for an outage."""
     installation = InstallationCauses({problem.key: problem for problem in problems}, state.sources.context)
     clock = ClockCauses(state)
     orders = OrderCauses(installation, state)
@@ -41,8 +41,9 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
         cause = problem.caused_by or clock.find_cause(problem) or find_cause(problem)
         if cause:
             return replace(problem, caused_by=cause)
-        if isinstance(problem.facts, CertificateProblem) and orders.awaits_retry(problem.facts):
-            return replace(problem, awaits_retry=True)
+        if isinstance(problem.facts, CertificateProblem):
+            group = orders.find_outage_group(problem.facts) or problem.group
+            return replace(problem, group=group, awaits_retry=orders.awaits_retry(problem.facts))
         return problem
 
     return [link(problem) async for problem in CooperativeIterator(problems)]

@@ -70,6 +70,14 @@ class OrderCauses:
         statuses = [self._context.dns_status.get_status(name) for name in self._list_credentials(case)]
         return bool(statuses) and all(status is None or status.ok for status in statuses)
 
+    def find_outage_group(self, case: CertificateProblem) -> str:
+        """Return one group for all zones behind an unavailable DNS provider, which is no problem of its own."""
+        condition = case.condition
+        if condition.runbook_key != "DNS provider unavailable" or condition.code in URGENT_REPLACEMENT_CODES:
+            return ""
+        credentials = set(self._list_credentials(case))
+        return f"certificates\0DNS provider\0{credentials.pop()}" if len(credentials) == 1 else ""
+
     def _find_failure_cause(self, case: CertificateProblem) -> str:
         condition = case.condition
         if is_caused_by_issuer(condition):

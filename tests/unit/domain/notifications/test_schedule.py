@@ -213,6 +213,26 @@ def test_alerts_with_same_cause_share_a_notification() -> None:
     ]
 
 
+def test_alerts_that_shared_a_notification_and_end_together_share_a_resolution() -> None:
+    alerts = {key: make_alert(key, title=f"{key} fails", cause="a typo") for key in "abc"} | {"d": make_alert("d")}
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    for notification in list_due_notifications(state, alerts, START, 0.0):
+        state = mark_notification_delivered(state, notification, START)
+    remaining = {"c": alerts["c"]}
+    shared, other = list_due_notifications(track_active_alerts(state, remaining, START, 0.0), remaining, START, 0.0)
+    assert (shared.title, shared.kind, shared.about) == ("Resolved: a fails, and 1 more", "solved", ["a", "b"])
+    assert other.about == ["d"]
+
+
+def test_due_alert_includes_younger_alerts_with_the_same_cause() -> None:
+    alerts = {"a": make_alert("a", cause="a typo")}
+    state = track_active_alerts(NotificationState(), alerts, START, DELAY_SECONDS)
+    alerts |= {"b": make_alert("b", cause="a typo"), "c": make_alert("c")}
+    state = track_active_alerts(state, alerts, START + MINUTE, DELAY_SECONDS)
+    (notification,) = list_due_notifications(state, alerts, START + DELAY_SECONDS, DELAY_SECONDS)
+    assert notification.about == ["a", "b"]
+
+
 def test_many_simultaneous_alerts_share_a_notification() -> None:
     alerts = {str(number): make_alert(str(number), title=f"Problem {number}") for number in range(200)}
     alerts["7"] = replace(alerts["7"], severity=Severity.GOOD)
