@@ -92,14 +92,14 @@ class Node:
 class Cluster:
     """The nodes and everything around them. `rng` is for the decisions of faults and scenarios."""
 
-    def __init__(self, seed: int, folder: Path, write_trace: Callable[[str], None] | None) -> None:
+    def __init__(self, seed: int, folder: Path, write_trace: Callable[[str], None] | None, node_count: int) -> None:
         self.seed = seed
         self.rng = self.create_rng("faults")
         self.network = Network(self.create_rng("network"))
         self.vault = Vault(SystemClock(), self.create_rng("storage"), self.trace)
-        self.nodes = [
-            Node(name, host, self.create_client(host), folder / f"{name}-000") for name, host in _NODE_HOSTS.items()
-        ]
+        hosts = list(_NODE_HOSTS.items())[:node_count]
+        self.nodes = [Node(name, host, self.create_client(host), folder / f"{name}-000") for name, host in hosts]
+        self.config_overrides: dict[str, dict[str, Any]] = {}  # by section of config.yml
         self._write_trace = write_trace
         self._starts = 0
         self._nursery: trio.Nursery
@@ -138,7 +138,7 @@ class Cluster:
             await self._nursery.start(self._serve_storage)
             for node in self.nodes:
                 await stack.enter_async_context(node.client)
-                _write_config(node.folder)
+                self.write_config(node)
                 self.start(node)
             await self.wait_until_healthy()
             yield
@@ -150,6 +150,10 @@ class Cluster:
         with self.network.block(node.host, *ports):
             yield
         self.trace(f"cluster: {node.name} regains the ports {list(ports)}")
+
+    def write_config(self, node: Node) -> None:
+        """Write a node's configuration files."""
+        _write_config(node.folder, self.config_overrides)
 
     def start(self, node: Node) -> None:
         """Start a node that is down."""
@@ -169,7 +173,7 @@ class Cluster:
         self.network.close_ports(node.host)
         self._starts += 1
         node.folder = shutil.copytree(node.folder, node.folder.with_name(f"{node.name}-{self._starts:03}"))
-        _write_config(node.folder)
+        self.write_config(node)
 
     async def stop(self, node: Node) -> None:
         """Stop a node as SIGTERM does, and wait until the node has exited."""
@@ -244,16 +248,23 @@ def run_scenario(
 ) -> T:
     """Run a scenario on a new, healthy cluster in virtual time, and return the scenario's result."""
 
-    async def run_with_cluster() -> T:
+    async def run_with_cluster(cluster: Cluster) -> T:
         async with cluster.open():
             return await scenario(cluster)
 
+    return run_with_stopped_cluster(run_with_cluster, seed, write_trace, len(_NODE_HOSTS))
+
+
+def run_with_stopped_cluster(
+    scenario: Callable[[Cluster], Awaitable[T]], seed: int, write_trace: Callable[[str], None] | None, node_count: int
+) -> T:
+    """Run a scenario that configures the cluster, and then calls `Cluster.open`."""
     clock = MockClock(autojump_threshold=0)
     clock.jump(_START_TIME)
     with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(seed, Path(folder), write_trace)
+        cluster = Cluster(seed, Path(folder), write_trace, node_count)
         with _replace_boundary(cluster), _log_to_trace(cluster):
-            return trio.run(run_with_cluster, clock=clock)
+            return trio.run(scenario, cluster, clock=clock)
 
 
 async def run_concurrently(actions: Iterable[Callable[[], Awaitable[None]]]) -> None:
@@ -271,8 +282,8 @@ def _fail_if_stuck(problem: str) -> Iterator[None]:
         raise ClusterStuckError(f"{problem} within {_RECOVERY_TIMEOUT_SECONDS:g} s")
 
 
-def _write_config(folder: Path) -> None:
-    config = {
+def _write_config(folder: Path, overrides: dict[str, dict[str, Any]]) -> None:
+    config: dict[str, dict[str, Any]] = {
         "common": {
             "api_key_hash": hashlib.sha256(API_KEY.encode()).hexdigest(),
             "rootpath_certificate": str(folder / "data"),
@@ -291,6 +302,8 @@ def _write_config(folder: Path) -> None:
             }
         },
     }
+    for section, settings in overrides.items():
+        config.setdefault(section, {}).update(settings)
     folder.mkdir(exist_ok=True)
     for name, text in (("config.yml", yaml.safe_dump(config)), (".env", "")):
         (folder / name).touch(mode=0o600)
@@ -315,7 +328,7 @@ def _replace_boundary(cluster: Cluster) -> Iterator[None]:
             ssl.PROTOCOL_TLS_CLIENT
         ),
         "acme_manager.storage.transport.ProxyAwareHttpTransport": partial(HttpTransport, network),
-        "acme_manager.util.clock.SystemClock.now": lambda _clock: _get_virtual_date(),
+        "acme_manager.util.clock.SystemClock.now": lambda _clock: get_virtual_date(),
         "acme_manager.util.concurrency._TIME_SLICE_SECONDS": math.inf,
         "httpx.AsyncHTTPTransport": partial(HttpTransport, network),
         "os.fsync": lambda _descriptor: None,
@@ -333,7 +346,8 @@ def _replace_boundary(cluster: Cluster) -> Iterator[None]:
         yield
 
 
-def _get_virtual_date() -> datetime:
+def get_virtual_date() -> datetime:
+    """Return the true time of the simulation."""
     return _START_DATE + timedelta(seconds=trio.current_time() - _START_TIME)
 
 
@@ -342,7 +356,7 @@ def _create_ca(rng: random.Random) -> MemoryCa:
         await trio.sleep(rng.uniform(*_CA_STEP_SECONDS))
 
     ca = MemoryCa(delay_step)
-    ca.now = _get_virtual_date
+    ca.now = get_virtual_date
     return ca
 
 
