@@ -11,7 +11,7 @@ from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.services.alerts import rules
+from acme_manager.services.alerts import alerts, rules
 from tests.unit.services.notifications.site import ADMINISTRATORS, open_site
 from tests.unit.services.world import NOW
 
@@ -31,7 +31,7 @@ def problems(monkeypatch) -> list[Problem]:
     async def rule(_state):
         return found
 
-    monkeypatch.setattr(rules, "RULES", [rule])
+    monkeypatch.setattr(alerts, "find_problems", lambda state, *_: rules.find_problems(state, [rule]))
     return found
 
 
