@@ -154,6 +154,7 @@ async def silence_alert_with_audit(
         expires_at=now + parse_silence_duration(params.duration),
         levels=record_levels(subjects),
         refs=services.silencer.store.resolve_refs(subjects),
+        includes_consequences=True,
     )
     await services.access.tokens.reject_credentials_in_fields({"reason": (silence.reason,)})
     request.set_audit_subject(Ref(kind=ObjectKind.SILENCE, name=silence.id))

@@ -18,6 +18,7 @@ from acme_manager.actions.alerts import (
     find_certificate_to_restore,
     find_issuer_to_leave,
     find_visible_alert,
+    is_about_certificates,
     is_outage_confirmed,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
@@ -243,7 +244,7 @@ async def _build_response(
         detail = root_group.condition.sentence
     affected = get_certificate_group(alert.problems)
     cases = affected.cases if affected else ()
-    actions = list(_iter_group_actions(viewer, affected, alert_id)) if affected else []
+    actions = list(_iter_group_actions(viewer, alert, affected)) if affected else []
     deleted = find_certificate_to_restore(viewer, summary)
     if deleted is not None:
         actions.append(_build_certificate_action("restore", "Restore", deleted))
@@ -284,10 +285,11 @@ def _convert_consequence(consequence: ActiveAlert) -> AlertConsequence:
     )
 
 
-def _iter_group_actions(viewer: Viewer, group: CertificateProblemGroup, alert_id: str) -> Iterator[AlertAction]:
+def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProblemGroup) -> Iterator[AlertAction]:
     first = group.first
-    path = f"{routes.url_prefix}/{alert_id}"
-    if viewer.can_change_certificate(Scope.UPDATE, first.id):
+    path = f"{routes.url_prefix}/{compute_alert_id(alert)}"
+    has_active_cause = bool(alert.hidden_cause) or not is_about_certificates(alert)  # an order would fail again
+    if not has_active_cause and viewer.can_change_certificate(Scope.UPDATE, first.id):
         if group.count == 1 and can_be_fixed_by_renewal(first):
             yield _build_certificate_action("renew", "Renew now", first.id)
         elif any(map(can_retry, group.cases)):

@@ -13,9 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.level import OUTAGE_RANK, WARNING_RANK, Level, compute_level
 from acme_manager.domain.clock_skew import is_recorded_in_future
-from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sanitize import refuse_private_keys
@@ -26,20 +25,6 @@ _MIN_DURATION = timedelta(minutes=1)
 _MAX_DURATION = timedelta(days=30)
 _MAX_REASON_CHARACTERS = 200
 _DIGEST_BYTES = 6
-_WARNING_RANK = 0
-_CRITICAL_RANK = 1
-_OUTAGE_RANK = 2
-
-
-class SubjectLevel(msgspec.Struct, frozen=True, array_like=True):
-    """How bad a problem is. `escalated_at` is `Problem.escalated_at` in Unix seconds, or 0."""
-
-    rank: int
-    escalated_at: int
-
-    def is_worse_than(self, other: SubjectLevel) -> bool:
-        """Return True if this level has a higher rank or a later escalation."""
-        return self.rank > other.rank or self.escalated_at > other.escalated_at
 
 
 def compute_subject_digest(key: str) -> str:
@@ -55,7 +40,7 @@ class AlertSubject(msgspec.Struct, frozen=True):
 
     digest: str
     owner: str
-    level: SubjectLevel
+    level: Level
     supersedes: tuple[str, ...] = ()
     ref: Ref | None = None  # if the object is an issuer or DNS credentials
     causes: tuple[str, ...] = ()  # digests
@@ -63,22 +48,17 @@ class AlertSubject(msgspec.Struct, frozen=True):
     @classmethod
     def from_problem(cls, problem: Problem, now: datetime, causes: Iterable[Problem] = ()) -> AlertSubject:
         """Return a problem as silences compare it."""
-        rank = _WARNING_RANK
-        if problem.outage_at is not None and problem.outage_at <= now:
-            rank = _OUTAGE_RANK
-        elif Severity.BAD in {problem.severity, rate_outage(problem.outage_at, now)}:
-            rank = _CRITICAL_RANK
         ref = problem.subject.ref
         return cls(
             digest=compute_subject_digest(problem.key),
             owner=problem.subject.owner,
-            level=SubjectLevel(rank, int(problem.escalated_at.timestamp()) if problem.escalated_at else 0),
+            level=compute_level(problem.severity, problem.outage_at, problem.escalated_at, now),
             supersedes=tuple(map(compute_subject_digest, problem.supersedes)),
             ref=ref if ref is not None and ref.kind in {ObjectKind.ISSUER, ObjectKind.DNS_CREDENTIALS} else None,
             causes=tuple(compute_subject_digest(cause.key) for cause in causes),
         )
 
-    def is_within(self, levels: Mapping[str, SubjectLevel]) -> bool:
+    def is_within(self, levels: Mapping[str, Level]) -> bool:
         """Return True if the levels have this problem or one of its causes, and this problem is not worse."""
         recorded = (levels[digest] for digest in (self.digest, *self.causes) if digest in levels)
         return any(not self.level.is_worse_than(level) for level in recorded)
@@ -95,8 +75,10 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     created_by: str
     created_at: datetime
     expires_at: datetime
-    levels: Mapping[str, SubjectLevel]
+    levels: Mapping[str, Level]
     refs: tuple[Ref, ...] | msgspec.UnsetType = msgspec.UNSET  # the silence does not apply to their successors
+    # Unset before format 29, when a consequence was a separate alert, and may have been worse from the start.
+    includes_consequences: bool | msgspec.UnsetType = msgspec.UNSET
 
     def is_active(self, now: datetime) -> bool:
         """Return True until the silence expires. A silence from a clock that was ahead is not active."""
@@ -109,13 +91,16 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     def is_exceeded_by(self, subjects: Iterable[AlertSubject]) -> bool:
         """Return True if these are the subjects of the silenced alert, and one of them is new or worse."""
         relevant = [subject for subject in subjects if self.owner in {"", subject.owner}]
-        digests = (digest for subject in relevant for digest in (subject.digest, *subject.supersedes))
-        return any(digest in self.levels for digest in digests) and not all(map(self.covers, relevant))
+        return any(map(self._is_about, relevant)) and not all(map(self.covers, relevant))
+
+    def _is_about(self, subject: AlertSubject) -> bool:
+        causes = subject.causes if self.includes_consequences is True else ()
+        return any(digest in self.levels for digest in (subject.digest, *subject.supersedes, *causes))
 
 
-def record_levels(subjects: Iterable[AlertSubject]) -> Mapping[str, SubjectLevel]:
+def record_levels(subjects: Iterable[AlertSubject]) -> Mapping[str, Level]:
     """Return the levels that cover all subjects. Thousands of consequences that follow their cause take no space."""
-    levels = dict[str, SubjectLevel]()
+    levels = dict[str, Level]()
     for subject in subjects:
         if not subject.is_within(levels):
             levels[subject.digest] = subject.level
@@ -144,7 +129,7 @@ class AlertExtent(NamedTuple):
     def from_subjects(cls, subjects: Iterable[AlertSubject]) -> AlertExtent:
         """Count the subjects of an alert."""
         ranks = [subject.level.rank for subject in subjects]
-        return cls(len(ranks), len(ranks) - ranks.count(_WARNING_RANK), ranks.count(_OUTAGE_RANK))
+        return cls(len(ranks), len(ranks) - ranks.count(WARNING_RANK), ranks.count(OUTAGE_RANK))
 
     def exceeds(self, other: AlertExtent) -> bool:
         """Return True if any of the numbers is higher."""

@@ -97,6 +97,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 28 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 28 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
 | 28 | the storage identity counts and announces restores; older leaders would drop both fields |
+| 29 | the notification history has the `rank` and the `cause` of each alert; older leaders would drop both fields |
+| 29 | silences have `includes_consequences`; older leaders would drop the field |
 """
 
 from __future__ import annotations
@@ -165,7 +167,8 @@ AUDIT_SUBJECTS = 28
 STORAGE_GENERATIONS = 28
 TOKEN_INSTALLS = 28
 CALLERS_PER_PROGRAM = 28
-NEWEST = 28
+ALERT_LEVELS = 29
+NEWEST = 29
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

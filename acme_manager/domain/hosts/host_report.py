@@ -27,6 +27,10 @@ NO_LONGER_LISTED_ERROR = "the server no longer lists the certificate"
 REMOVED_NAME_ERROR = "the certificate no longer has that name"
 MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
 OLDER_VERSION_ERROR = "the server has an older version"
+_WRONG_CERTIFICATE_ERROR = re.compile(
+    r" (?:answers|serves (?:the|a self-signed|an unmanaged) certificate[^:]*?) for "
+    r"([\w.*-]+)(?:: | with another | that )"
+)
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
 _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
@@ -63,6 +67,11 @@ class ServedCertificateProbe:
     def lacks_name(self) -> bool:
         """Whether the service still has a site for a name that was removed from the installed certificate."""
         return not self.ok and REMOVED_NAME_ERROR in self.why
+
+    @property
+    def names_with_wrong_certificate(self) -> list[str]:
+        """The sites for which the service presents another certificate. Agents report these names only in `why`."""
+        return [] if self.ok else _WRONG_CERTIFICATE_ERROR.findall(self.why)
 
     @property
     def end(self) -> datetime | None:

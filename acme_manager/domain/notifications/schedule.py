@@ -18,7 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.level import WARNING_RANK, Level, compute_level
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import SECONDS_PER_DAY, format_utc_time_with_month_name
 from acme_manager.util.backoff import Backoff
@@ -52,7 +54,14 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     within: str = ""  # the ID of the merged notification that included the alert, if any
     worse: float = 0.0  # the time of the last escalation that the receiver was notified of
     parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
-    additions: int = 0  # how often new parts have caused another notification
+    additions: int = 0  # how often new parts or a higher rank have caused another notification
+    rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
+    cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
+
+    @property
+    def level(self) -> Level:
+        """The worst level that the receiver was notified of; for an unsent alert, the present level."""
+        return Level(self.rank or WARNING_RANK, int(self.worse))
 
 
 class FailedSendAttempts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -154,6 +163,8 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
     title = alert.title[:_MAX_STORED_TITLE_CHARACTERS]
     since = min(unix_now, alert.since.timestamp()) if alert.since else unix_now
     escalated_at = alert.worse.timestamp() if alert.worse else 0.0
+    level = compute_level(alert.severity, alert.by, alert.worse, datetime.fromtimestamp(unix_now, UTC))
+    cause = compute_subject_digest(alert.cause) if alert.cause else ""
     if tracked is None or tracked.over:  # new, or recurred after its resolution was sent
         return TrackedAlert(
             id=_derive_notification_id(alert.key, alert.episode or unix_now),
@@ -161,26 +172,33 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             since=since,
             ends=alert.until.timestamp() if alert.until else 0.0,
             worse=escalated_at,
+            rank=level.rank,
+            cause=cause,
             parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
     if not (tracked.tried and tracked.parts):  # earlier releases recorded no parts
         tracked = replace(tracked, parts=_add_part_digests("", alert))
+    if not tracked.tried or tracked.rank is None:  # an upgrade must not repeat a notification
+        tracked = replace(tracked, rank=level.rank, cause=cause)
     if not tracked.tried:
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
     parts = _add_part_digests(tracked.parts, alert)
     has_new_parts = parts != tracked.parts
-    may_notify_again = 0 < tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(tracked.returns)
-    if may_notify_again and (has_new_parts or escalated_at > tracked.worse):
+    may_notify_again = tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(tracked.returns)
+    if may_notify_again and (has_new_parts or level.is_worse_than(tracked.level)):
+        is_addition = has_new_parts or level.escalated_at <= tracked.worse  # a later escalation changes the ID itself
         return replace(
             tracked,
             title=title,
             gone=0.0,
             delivered=0.0,
-            returns=tracked.returns + 1,
+            returns=tracked.returns + bool(tracked.delivered),
             worse=max(escalated_at, tracked.worse),
             parts=parts,
-            additions=tracked.additions + has_new_parts,
+            additions=tracked.additions + is_addition,
+            rank=max(level.rank, tracked.level.rank),
+            cause=cause,
         )
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
 
@@ -224,13 +242,24 @@ def list_due_notifications(
     is_dismissed: Callable[[str], bool] = lambda _key: False,
     *,
     incidents: bool = False,
+    independent_keys: Container[str] = (),
 ) -> Sequence[Notification]:
     """Return the notifications that the receiver should get now. `base_url` is the URL of the web UI's server.
 
     An alert is sent after it has been active for `delay_seconds`, and resolved after it has been inactive for as long.
     Each recurrence doubles the second delay. With `incidents`, each notification opens an incident at the receiver, and
     one resolution closes it once all of its alerts have ended. A dismissed alert ends without being fixed.
+
+    An alert waits while the receiver knows of its cause at the same level, unless its key is in `independent_keys`.
     """
+    known_levels = _collect_levels_by_cause(state, unix_now - delay_seconds)
+
+    def is_due(alert: Alert, tracked: TrackedAlert) -> bool:
+        is_news = all(map(tracked.level.is_worse_than, known_levels.get(tracked.cause, ())))
+        if not (is_news or tracked.tried or alert.key in independent_keys):
+            return False
+        return alert.urgent or unix_now - tracked.since >= delay_seconds
+
     unsent_by_cause: dict[str, list[tuple[Alert, TrackedAlert]]] = {}
     for key, tracked in state.problems.items():
         if key in alerts and not tracked.delivered and not is_retry_delayed(state, key, unix_now):
@@ -238,7 +267,7 @@ def list_due_notifications(
     due_groups = [  # an alert that is due takes the younger alerts with the same cause along
         [_build_alert_notification(alert, tracked, unix_now, base_url) for alert, tracked in unsent]
         for unsent in unsent_by_cause.values()
-        if any(alert.urgent or unix_now - tracked.since >= delay_seconds for alert, tracked in unsent)
+        if any(is_due(alert, tracked) for alert, tracked in unsent)
     ]
     sent_by_id: dict[str, list[tuple[str, TrackedAlert]]] = {}
     unresolved_ids = set[str]()
@@ -265,6 +294,15 @@ def list_due_notifications(
     ]
 
 
+def _collect_levels_by_cause(state: NotificationState, active_after: float) -> Mapping[str, set[Level]]:
+    """Return the levels of the delivered alerts that are active, or have ended later than `active_after`."""
+    levels: dict[str, set[Level]] = {}
+    for tracked in state.problems.values():
+        if tracked.cause and tracked.delivered and (not tracked.gone or tracked.gone > active_after):
+            levels.setdefault(tracked.cause, set()).add(tracked.level)
+    return levels
+
+
 def is_retry_delayed(state: NotificationState, subject_key: str, unix_now: float) -> bool:
     """Return True if it is too early to retry the notification about an alert or the digest."""
     failures = state.attempts.get(subject_key)
@@ -281,15 +319,17 @@ def _build_alert_notification(alert: Alert, tracked: TrackedAlert, unix_now: flo
     links = f"Details: {base_url}/ui/{alert.page}" if base_url else ""
     if base_url and alert.runbook_link:
         links += f"\nTroubleshooting: {base_url}/ui/{alert.runbook_link}"
+    headline = "This alert is critical." if tracked.additions and alert.severity is Severity.BAD else ""
     impact = ""
     if alert.by and alert.by.timestamp() <= unix_now:
-        impact = "An outage is in progress."  # without a time, because `by` is the present if the start is unknown
+        headline = "An outage is in progress."  # without a time, because `by` is the present if the start is unknown
     elif alert.by and not tracked.worse:
         impact = f"Unless this is fixed, clients will get TLS errors from {format_timestamp(alert.by.timestamp())}."
     notification_id = f"{tracked.id}-{tracked.worse:.0f}" if tracked.worse else tracked.id
     if tracked.additions:
         notification_id += f"-{tracked.additions}"
     paragraphs = (
+        headline,
         alert.detail,
         " ".join(filter(None, (since, impact))),
         links,
@@ -611,7 +651,14 @@ def filter_state_by_alert(state: NotificationState, alert_key: str) -> Notificat
     )
 
 
+def downgrade_state_to_format_28(state: NotificationState) -> NotificationState:
+    """Return the state without the fields that storage format 28 lacks."""
+    problems = {key: replace(tracked, rank=None, cause="") for key, tracked in state.problems.items()}
+    apart = {target: downgrade_state_to_format_28(target_state) for target, target_state in state.apart.items()}
+    return replace(state, problems=problems, apart=apart)
+
+
 def downgrade_state_to_format_11(state: NotificationState) -> NotificationState:
     """Return the state without the fields that storage format 11 lacks (domain/cluster/formats.py)."""
     problems = {key: replace(tracked, within="", parts="", additions=0) for key, tracked in state.problems.items()}
-    return replace(state, problems=problems, attempts={}, apart={}, address="")
+    return downgrade_state_to_format_28(replace(state, problems=problems, attempts={}, apart={}, address=""))

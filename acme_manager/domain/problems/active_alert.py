@@ -19,7 +19,7 @@ from acme_manager.domain.problems.visibility import Reader
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 MAX_LISTED_CONSEQUENCES = 10
-HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
+_HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -57,7 +57,7 @@ class ActiveAlert:
     @property
     def who_can_fix(self) -> str:
         """A sentence for a reader who may not see the cause; empty for other readers."""
-        return HIDDEN_CAUSE_NOTE if self.hidden_cause else ""
+        return describe_who_can_fix(self.roots[0].code) if self.hidden_cause else ""
 
     @cached_property
     def summary(self) -> Alert:
@@ -72,10 +72,15 @@ class ActiveAlert:
             severity=self.severity,
             by=self.outage_at,
             worse=max(filter(None, escalations), default=None),
-            parts=(*alert.parts, *(part for problem in self.roots for part in problem.parts)),
             urgent=any(problem.is_urgent for problem in self.problems),
             owner=owners.pop() if len(owners) == 1 else "",
         )
+
+
+def describe_who_can_fix(runbook_key: str) -> str:
+    """Say who can fix a hidden cause. If the consequence's advice says so, return that advice, to be shown once."""
+    entry = find_runbook_entry(runbook_key)
+    return entry.user_advice if entry and "administrator" in entry.user_advice else _HIDDEN_CAUSE_NOTE
 
 
 def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:

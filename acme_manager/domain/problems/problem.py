@@ -51,7 +51,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     needs_person: bool = True  # if not, receivers are not notified
     awaits_retry: bool = False  # the cause is fixed: no new notification is sent, and no resolution either
     is_urgent: bool = False  # notify without delay
-    parts: tuple[str, ...] = ()  # a new part causes another notification
+    parts: tuple[str, ...] = ()  # a new part ends a silence, as a new problem of the group does
     notified_as: str = ""  # the key in the notification history, if that is not the group's key
     supersedes: tuple[str, ...] = ()  # the keys of the subject's lesser problems, whose silences end
 

@@ -59,6 +59,8 @@ _ADVICE_BY_DEFECT = {
     DefectKind.NOT_YET_VALID: "check the clocks of this server and of the CA",
 }
 
+EXPIRED_VERSION_WARNING = "Clients reject the current version, because the certificate has expired."
+
 
 def check_version(
     current: CurrentVersion | None,
@@ -96,11 +98,14 @@ def list_version_warnings(stored: StoredCertificate, now: datetime) -> list[str]
         reasons = [flaw.reason for flaw in _compare_with_request(request, chain, names)]
         defects = validate_as_client(certificates, now, names=names).defects
         # A client certificate may have its name only in the subject.
-        reasons += [defect.reason for defect in defects if defect.kind is not DefectKind.NAME_MISMATCH]
+        reasons += [
+            defect.reason for defect in defects if defect.kind not in {DefectKind.NAME_MISMATCH, DefectKind.EXPIRED}
+        ]
         reasons.append(describe_chain_gap(certificates))
     except (*UNREADABLE_X509, InvalidRequest) as error:
         return [f"The current version can't be checked: {error}."]
-    return [f"Clients may reject the current version, because {reason}." for reason in reasons if reason]
+    expiry = [EXPIRED_VERSION_WARNING] if any(defect.kind is DefectKind.EXPIRED for defect in defects) else []
+    return expiry + [f"Clients may reject the current version, because {reason}." for reason in reasons if reason]
 
 
 def _list_active_holds(current: CurrentVersion | None, candidate: Candidate, now: datetime) -> set[Hold]:

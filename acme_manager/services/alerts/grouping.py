@@ -124,7 +124,7 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         if self.condition.cause not in _ZONE_CAUSES:
             return ""
         zone = guess_dns_zone(self.first.domain)
-        if self.condition.runbook_key != "DNS provider unavailable":
+        if self.condition.runbook_key not in {"DNS provider unavailable", "no DNS credentials"}:
             return zone
         return zone if all(guess_dns_zone(case.domain) == zone for case in self.cases) else ""
 

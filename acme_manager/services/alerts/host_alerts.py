@@ -16,7 +16,7 @@ from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
-from acme_manager.domain.hosts.host_report import get_deployment_advice
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
 from acme_manager.domain.problems.active_alert import ActiveAlert
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
@@ -31,6 +31,7 @@ from acme_manager.services.alerts.compatibility import (
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.alerts.recovery import find_recovering_certificates
 from acme_manager.services.catalogue.host_index import HostGroupKey, HostIndex
 from acme_manager.services.catalogue.host_problems import (
     HostFacts,
@@ -43,6 +44,7 @@ from acme_manager.services.catalogue.host_texts import describe_deployment_probl
 from acme_manager.util.concurrency import CooperativeIterator
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
+_RECOVERY_CODE = "deploying after expiry"
 _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
 _MAX_GROUPS_PER_KIND_AND_REQUEST = 100
@@ -73,9 +75,40 @@ async def find_host_problems(state: NodeState) -> Sequence[Problem]:
     unread_count = index.count_problem_groups() - len(groups)
     problems = list[Problem]()
     async for key, row in CooperativeIterator((key, row) for key, rows in groups for row in rows):
-        problems += _get_cached_problems(state, index, row)[key]
+        found = _get_cached_problems(state, index, row)[key]
+        may_recover = key[0] is HostProblemKind.OUTDATED and found[0].escalated_at is not None
+        problems += _separate_recovery(state, row.status, found) if may_recover else found
     if unread_count:
         problems.append(_build_remainder(unread_count, Severity.WARN))
+    return problems
+
+
+def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Problem]) -> Sequence[Problem]:
+    """Move the deployments that end an expiry into one alert for all hosts, and rate the others without them."""
+    keys = find_recovering_certificates(state, host)
+    if not keys:
+        return outdated
+    problems = [
+        replace(
+            problem,
+            code=_RECOVERY_CODE,
+            group=_RECOVERY_CODE,
+            names=(host.name,),
+            fix=Fix("hosts"),
+            describe=None,
+            needs_person=False,
+        )
+        for problem in outdated
+        if isinstance(problem.facts, HostFacts) and problem.facts.certificate_key in keys
+    ]
+    rest = replace(host, certificates=[deployment for deployment in host.certificates if deployment.id.key not in keys])
+    has_other_outage = any(
+        deployment.severity is Severity.BAD or deployment.use is HostDeploymentStatus.NOT_SERVED
+        for deployment in rest.problem_deployments
+    )
+    for (kind, _), others in build_problems_of_host(rest, outdated[0].outage_at if has_other_outage else None).items():
+        if kind is HostProblemKind.OUTDATED:
+            problems += others
     return problems
 
 

@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.silence import Silence, find_covering_silence
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter, Reader
+from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -21,10 +23,14 @@ _MAX_TEXTS_PER_NOTIFICATION = 5
 
 
 class NotifiedAlerts(msgspec.Struct, frozen=True):
-    """A receiver's alerts by key. The alerts with `silenced_keys` stay tracked, but are not sent."""
+    """A receiver's alerts by key. The alerts with `silenced_keys` stay tracked, but are not sent.
+
+    The alerts with `independent_keys` are sent even after a similar alert: each revocation or leak is a new incident.
+    """
 
     alerts: dict[str, Alert]
     silenced_keys: set[str]
+    independent_keys: set[str]
 
 
 async def select_notified_alerts(
@@ -40,7 +46,8 @@ async def select_notified_alerts(
     """
 
     def is_notified(problem: Problem) -> bool:
-        return problem.needs_person and (not problem.awaits_retry or problem.notification_key in sent_keys)
+        awaits_retry = any(member.awaits_retry for member in (problem, *problems.list_causes(problem)))
+        return problem.needs_person and (not awaits_retry or problem.notification_key in sent_keys)
 
     def stands_alone(problem: Problem) -> bool:
         if problem.notification_key in sent_keys:
@@ -54,13 +61,19 @@ async def select_notified_alerts(
         if any(map(is_notified, alert.problems)):
             roots = list(filter(is_notified, alert.roots)) or alert.roots
             alerts_by_key[roots[0].notification_key].append(dataclasses.replace(alert, roots=roots))
-    notified = NotifiedAlerts({}, set())
+    notified = NotifiedAlerts({}, set(), set())
     async for key, alerts in CooperativeIterator(alerts_by_key.items()):
         notified.alerts[key] = _merge_alerts(key, alerts)
         members = (problem for alert in alerts for problem in alert.problems if is_notified(problem))
         if silences and find_covering_silence(problems.iter_silence_subjects(members), silences):
             notified.silenced_keys.add(key)
+        if any(_needs_urgent_replacement(alert.roots[0]) for alert in alerts):
+            notified.independent_keys.add(key)
     return notified
+
+
+def _needs_urgent_replacement(problem: Problem) -> bool:
+    return isinstance(problem.facts, CertificateProblem) and problem.facts.condition.code in URGENT_REPLACEMENT_CODES
 
 
 def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
@@ -75,6 +88,7 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
     return replace(
         first.summary,
         key=key,
+        title=_format_title(first),
         detail="\n\n".join(paragraphs),
         since=min((summary.since for summary in summaries if summary.since), default=None),
         by=min((summary.by for summary in summaries if summary.by), default=None),
@@ -84,8 +98,19 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
     )
 
 
+def _format_title(alert: ActiveAlert) -> str:
+    """Return the title, which starts with the outage of a consequence, because the cause's title doesn't change."""
+    outages = (part for part in alert.consequences if part.outage_at is not None and part.outage_at <= alert.at)
+    outage = next(outages, None)
+    if outage is None:
+        return alert.summary.title
+    return outage.summary.title if alert.hidden_cause else f"{outage.summary.title}. Cause: {alert.summary.title}"
+
+
 def _format_text(alert: ActiveAlert) -> str:
-    text = f"{alert.summary.detail}\n\n{alert.who_can_fix}".strip()
+    text = alert.summary.detail
+    if alert.who_can_fix not in text:
+        text = f"{text}\n\n{alert.who_can_fix}".strip()
     if not alert.consequences:
         return text
     lines = [f"- {consequence.summary.title}" for consequence in alert.consequences[:MAX_LISTED_CONSEQUENCES]]

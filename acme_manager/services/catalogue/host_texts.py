@@ -40,7 +40,11 @@ _WORDINGS_WORST_FIRST = (
 def describe_deployment_problems(hosts: Sequence[HostStatus], count: int) -> tuple[str, str]:
     """Return the title and the detail, without advice, for the first of `count` hosts with the same problems."""
     detail = _describe_affected_certificates(hosts[0].problem_deployments)
-    probes = (deployment.installed.served for host in hosts for deployment in host.problem_deployments)
+    probes = [deployment.installed.served for host in hosts for deployment in host.problem_deployments]
+    sites = dict.fromkeys(name for probe in probes if probe is not None for name in probe.names_with_wrong_certificate)
+    if sites:
+        effect = f"Clients of {format_truncated_name_list(sites)} get the wrong certificate."
+        detail = effect if len(hosts[0].problem_deployments) == 1 else f"{effect} {detail}"
     reasons = list(dict.fromkeys(probe.why.rstrip(".") for probe in probes if probe is not None and probe.why))
     if reasons:
         detail = append_error(detail, f"{'; '.join(reasons[:MAX_REASONS_PER_ALERT])}.")

@@ -85,11 +85,7 @@ class SharedNameMonitor:
                         code="shared name",
                         subject=Subject(visibility=Visibility.PUBLIC, shared_with=(existing.owner,), resource=existing),
                         title=f"{CertificateId.from_key(new).owner} also obtained a certificate for {name}",
-                        detail=(
-                            "Another owner now has a certificate for a name that you use. If that is not intended, "
-                            "ask an administrator to revoke the new certificate and to restrict that owner's allowed "
-                            "names on the Teams page."
-                        ),
+                        reason=f"The owner '{existing.owner}' already has a certificate for this name",
                         until=until,
                         fix=Fix(build_certificate_page_url(CertificateId.from_key(entry.object))),
                     ),

@@ -96,6 +96,11 @@ class CertificateLosses:
                 active.append((certificate, loss))
         return active
 
+    def get_lost_credentials(self, certificate: Certificate) -> str:
+        """Return the name of the DNS credentials that the current version has lost; empty if none are recorded."""
+        loss = self._records.table.get(f"{self._kind}/{certificate.key}")
+        return loss.credentials if loss is not None and loss.serial == certificate.serial else ""
+
     def _read_all(self) -> dict[str, CertificateLoss]:
         return {
             key.partition("/")[2]: loss for key, loss in self._records.table.items() if key.startswith(f"{self._kind}/")

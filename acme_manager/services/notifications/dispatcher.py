@@ -30,6 +30,7 @@ from acme_manager.domain.notifications.schedule import (
     apply_send_result,
     build_digest_notification,
     downgrade_state_to_format_11,
+    downgrade_state_to_format_28,
     filter_state_by_alert,
     find_due_digest_month,
     initialize_digest_month,
@@ -197,7 +198,14 @@ class NotificationDispatcher:
         outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
             messages = list_due_notifications(
-                target_state, selected, unix_now, receiver.after, self._server_url(), is_dismissed, incidents=incidents
+                target_state,
+                selected,
+                unix_now,
+                receiver.after,
+                self._server_url(),
+                is_dismissed,
+                incidents=incidents,
+                independent_keys=notified.independent_keys,
             )
             outgoing += ((target, message) for message in messages)
             month = (
@@ -222,6 +230,8 @@ class NotificationDispatcher:
         size = len(msgspec.json.encode(msgspec.json.encode(states).decode()))
         if cluster.get_data_format() < formats.DELIVERIES or size > _MAX_DETAILED_HISTORY_BYTES:
             to_store = {name: downgrade_state_to_format_11(state) for name, state in states.items()}
+        elif cluster.get_data_format() < formats.ALERT_LEVELS:
+            to_store = {name: downgrade_state_to_format_28(state) for name, state in states.items()}
         if to_store == self._stored_states:
             return
         term = self._loaded_in_term

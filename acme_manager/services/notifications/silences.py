@@ -40,6 +40,7 @@ class Silences:
 
     def __init__(self, deps: NodeDeps) -> None:
         self._clock = deps.clock
+        self._ring = deps.ring
         self._identities = Identities(deps)
         self.collection = deps.collections.open(SILENCES)
 
@@ -75,6 +76,8 @@ class Silences:
                 "alerts can't be silenced while some nodes run an older release, which would ignore the silence: "
                 "upgrade all nodes first"
             )
+        if self._ring.get_data_format() < formats.ALERT_LEVELS:
+            silence = msgspec.structs.replace(silence, includes_consequences=msgspec.UNSET)
 
         def add_silence(silences: dict[str, Silence]) -> None:
             for other in list(silences.values()):

@@ -6,9 +6,10 @@ import msgspec
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import build_reader
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
-from acme_manager.domain.problems.active_alert import HIDDEN_CAUSE_NOTE, ActiveAlert
+from acme_manager.domain.problems.active_alert import ActiveAlert, describe_who_can_fix
 from acme_manager.domain.problems.visibility import can_see
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.http_server.requests.request import current_services
@@ -23,6 +24,7 @@ class RenewalCause(msgspec.Struct, frozen=True, kw_only=True):
 
     alert_key: str = ""
     sentence: str = ""
+    replaced_sentence: str = ""  # the condition's sentence that `sentence` would repeat
     explains_condition: bool = False  # if not, the cause only threatens a later renewal
     fix: AlertAction | None = None
 
@@ -37,10 +39,13 @@ async def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry) -> Renew
     explains_condition = select_main_reason(entry.health).code != ReasonCode.RENEWAL_BLOCKED
     reader = build_reader(viewer)
     if not can_see(reader, root.subject):
-        return RenewalCause(alert_key=root.key, explains_condition=explains_condition, sentence=HIDDEN_CAUSE_NOTE)
+        sentence = describe_who_can_fix(entry.condition.runbook_key)
+        return RenewalCause(alert_key=root.key, explains_condition=explains_condition, sentence=sentence)
     alert = ActiveAlert(roots=[root], reader=reader, at=now).summary
     may_fix = viewer.admin or (bool(alert.owner) and viewer.can_manage_tokens(alert.owner))
+    is_repeated = root.code == "failed DNS credentials"
     return RenewalCause(
+        replaced_sentence=format_as_sentence(get_runbook_entry("credentials").title) if is_repeated else "",
         alert_key=root.key,
         explains_condition=explains_condition,
         sentence=format_as_sentence(alert.title),

@@ -52,6 +52,7 @@ from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
+from acme_manager.domain.versions.check import EXPIRED_VERSION_WARNING
 from acme_manager.errors import (
     ApprovalPending,
     CertificateNotFound,
@@ -267,6 +268,7 @@ async def _build_actions_context(
     return {
         "permitted": permitted,
         "cause": cause,
+        "version_warnings": [warning for warning in stored.warnings if warning != EXPIRED_VERSION_WARNING],
         "primary_action": choose_primary_action(entry, permitted, cause, can_install=bool(guides)),
         "is_ordering": is_ordering,
         "tab": _get_selected_tab(has_guides=bool(guides)),

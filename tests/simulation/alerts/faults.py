@@ -12,6 +12,7 @@ import trio
 
 from acme_manager import errors
 from tests.simulation.alerts.installation import (
+    DNS_CREDENTIALS,
     DNS_ISSUER,
     HTTP_ISSUER,
     TEAMS,
@@ -71,6 +72,13 @@ async def _rotate_dns_key_before_expiry(site: Installation) -> Script:
     alert = yield
     assert "bad" in alert["class"].split()
     await finish_script(rotation, alert)
+
+
+async def _delete_dns_credentials(site: Installation) -> Script:
+    await site.call("DELETE", f"dns/credentials/{DNS_CREDENTIALS}?force=true")
+    yield
+    await site.add_dns_credentials()
+    await _retry_remaining_renewals(site, DNS_ISSUER)
 
 
 async def _break_name_server(site: Installation, *, setting: str, value: object) -> Script:
@@ -257,6 +265,7 @@ FAULTS = {
     "dns-key-rotated-before-expiry": Fault(
         _rotate_dns_key_before_expiry, "", "rejects the TSIG key", _SHOP_AND_BLOG, _RENEWAL
     ),
+    "dns-credentials-deleted": Fault(_delete_dns_credentials, "", DNS_CREDENTIALS, _SHOP_AND_BLOG, _RENEWAL),
     "dns-zone-moved": Fault(
         partial(_break_name_server, setting="zones", value=DNS_ZONES[1:]),
         "DNS",

@@ -118,13 +118,17 @@ class Installation:
             await self._populate()
             yield
 
-    async def _populate(self) -> None:
+    async def add_dns_credentials(self) -> None:
+        """Store the credentials for all zones."""
         fields = {
             "RFC2136_NAMESERVER": "127.0.0.1:1",
             "RFC2136_TSIG_KEY": "key",
             "RFC2136_TSIG_SECRET": self.outside.name_server.secret,
         }
         await self.call("PUT", f"dns/credentials/{DNS_CREDENTIALS}", provider="rfc2136", zones=DNS_ZONES, fields=fields)
+
+    async def _populate(self) -> None:
+        await self.add_dns_credentials()
         for team in TEAMS:
             await self.call("PUT", f"team/{team}", max_certificates=10)
             self._headers[team] = await create_token(self.node, team, ("create", "read", "update", "delete", "report"))

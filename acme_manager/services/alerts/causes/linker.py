@@ -17,6 +17,8 @@ from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.catalogue.host_problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
 
+_RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
+
 
 async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Problem]:
     """Return the problems in the same order, with `caused_by`, `awaits_retry`, and one `group` for an outage."""
@@ -42,8 +44,11 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
         if cause:
             return replace(problem, caused_by=cause)
         if isinstance(problem.facts, CertificateProblem):
-            group = orders.find_outage_group(problem.facts) or problem.group
-            return replace(problem, group=group, awaits_retry=orders.awaits_retry(problem.facts))
+            case = problem.facts
+            if orders.is_cause_fixed(case):
+                case = replace(case, condition=replace(case.condition, runbook_key="", advice=_RETRY_ADVICE))
+                return replace(problem, facts=case, awaits_retry=orders.can_wait_for_retry(case))
+            return replace(problem, group=orders.find_shared_group(case) or problem.group)
         return problem
 
     return [link(problem) async for problem in CooperativeIterator(problems)]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from acme_manager.dns.challenge import is_within_zone
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
 from acme_manager.domain.certificates.certificate import is_server_certificate
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition import BlockingSetting, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.orders.causes import PRIVATE_CA
@@ -15,8 +17,11 @@ from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, iter_failed_credentials_keys
 from acme_manager.services.alerts.system import ACCOUNT_ALERT_PREFIX, NO_LEADER_ALERT_KEY
+from acme_manager.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 
+_MAX_RETRY_WAIT_DURING_OUTAGE = timedelta(minutes=15)
+_MISSING_CREDENTIALS_SYMPTOMS = frozenset({"unrenewable credentials", "no DNS credentials", "configuration"})
 # The runbook entries of failures to write a TXT record. The CA's lookups and DNSSEC fail for other reasons.
 _DNS_WRITE_FAILURES = frozenset(
     {"credentials", "unknown_zone", "dns", "DNS provider unavailable", "TSIG response", "TSIG clock"}
@@ -28,12 +33,14 @@ class OrderCauses:
 
     def __init__(self, installation: InstallationCauses, state: NodeState) -> None:
         self._installation = installation
+        self._now = state.now
         self._context = state.sources.context
         self._cluster_state = state.sources.deps.state
         self._failed_zones = self._context.dns_status.find_blocking_failures()
         self._findings = self._context.issuer_findings.all()
         self._unusable_providers = {key for key in installation.problems if key.startswith("dns ")}
         self._unusable_hooks = [key for key in installation.problems if key.startswith("plugin ")]
+        self._losses = CertificateLosses(state.sources.deps, LossKind.DNS_CREDENTIALS)
         self._lost_credentials = {
             certificate_key: problem.key
             for problem in installation.problems.values()
@@ -46,14 +53,22 @@ class OrderCauses:
         if case.condition.code in URGENT_REPLACEMENT_CODES:  # a failed replacement has not caused a revocation
             return ""
         cause = self._find_failure_cause(case) if case.condition.cause else self._find_delay_cause(case)
+        if not cause and self._lost_credentials and self._lacks_credentials(case):
+            name = self._losses.get_lost_credentials(case.about) or case.about.dns_challenge
+            cause = self._installation.find_active(f"lost credentials {name}")
         if is_server_certificate(case.about):
             return self._installation.find_active(f"certificate {case.domain}") or cause
         return cause
 
-    def awaits_retry(self, case: CertificateProblem) -> bool:
+    def can_wait_for_retry(self, case: CertificateProblem) -> bool:
+        """Return False if a certificate has expired, and its next attempt is far off or overdue."""
+        next_try = case.condition.next_try
+        return not case.expired or (next_try is not None and abs(next_try - self._now) <= _MAX_RETRY_WAIT_DURING_OUTAGE)
+
+    def is_cause_fixed(self, case: CertificateProblem) -> bool:
         """Return True if the issuer or the DNS credentials behind a failed renewal were fixed after the failure."""
         condition = case.condition
-        if condition.code is not ConditionCode.FAILING or condition.next_try is None:
+        if condition.code not in {ConditionCode.FAILING, ConditionCode.EXPIRED} or condition.next_try is None:
             return False
         failed_at = self._cluster_state.get_renewal_state(case.about).noted_at
         if failed_at is None:
@@ -70,13 +85,24 @@ class OrderCauses:
         statuses = [self._context.dns_status.get_status(name) for name in self._list_credentials(case)]
         return bool(statuses) and all(status is None or status.ok for status in statuses)
 
-    def find_outage_group(self, case: CertificateProblem) -> str:
-        """Return one group for all zones behind an unavailable DNS provider, which is no problem of its own."""
+    def find_shared_group(self, case: CertificateProblem) -> str:
+        """Return one group across zones and issuers for missing DNS credentials, or for an unavailable DNS provider."""
+        if self._lacks_credentials(case):
+            return "certificates\0missing DNS credentials"
         condition = case.condition
         if condition.runbook_key != "DNS provider unavailable" or condition.code in URGENT_REPLACEMENT_CODES:
             return ""
         credentials = set(self._list_credentials(case))
         return f"certificates\0DNS provider\0{credentials.pop()}" if len(credentials) == 1 else ""
+
+    def _lacks_credentials(self, case: CertificateProblem) -> bool:
+        """Return True if a renewal will fail or has failed because the settings have no DNS credentials for it."""
+        if not case.has_certificate or case.condition.code in URGENT_REPLACEMENT_CODES:
+            return False
+        if case.condition.runbook_key not in _MISSING_CREDENTIALS_SYMPTOMS:
+            return False
+        blocker = self._context.renewability.evaluate(case.about).blocker
+        return blocker is not None and blocker.setting is BlockingSetting.DNS_CREDENTIALS
 
     def _find_failure_cause(self, case: CertificateProblem) -> str:
         condition = case.condition

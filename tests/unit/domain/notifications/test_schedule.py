@@ -161,7 +161,7 @@ def test_outage_that_has_begun_is_not_predicted(age_seconds: int, has_escalated:
     alerts = {"issuer le": make_alert(by=began, worse=began if has_escalated else None)}
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     (notification,) = list_due_notifications(state, alerts, START, 0.0)
-    assert "An outage is in progress." in notification.text
+    assert notification.text.startswith("An outage is in progress.")
     assert "will" not in notification.text
 
 
@@ -410,7 +410,8 @@ def test_downgrade_to_format_11_drops_newer_fields() -> None:
         apart={"joe": NotificationState()},
         address="x",
     )
-    assert downgrade_state_to_format_11(full_state) == state
+    unranked = {key: replace(alert, rank=None) for key, alert in state.problems.items()}
+    assert downgrade_state_to_format_11(full_state) == replace(state, problems=unranked)
 
 
 @pytest.mark.parametrize("delays", [(0, 60), (60, 0)])
@@ -419,3 +420,42 @@ def test_leader_adopts_the_latest_notification_of_other_nodes(delays: tuple[int,
     published = [NotificationState(problems={"leader": tracked}) for tracked in sent]
     merged = merge_states_from_other_nodes(NotificationState(), published, START + 100, is_leader=True)
     assert merged.problems["leader"].id == "60"
+
+
+def send_each_hour(*steps: list[Alert], state: NotificationState | None = None) -> list[list[Notification]]:
+    state = state or NotificationState()
+    sent = []
+    for hour, active in enumerate(steps, 1):
+        now = START + hour * 60 * MINUTE
+        alerts = {alert.key: alert for alert in active}
+        state = track_active_alerts(state, alerts, now, 0.0)
+        sent.append(list(list_due_notifications(state, alerts, now, 0.0)))
+        for notification in sent[-1]:
+            state = mark_notification_delivered(state, notification, now)
+    return sent
+
+
+def test_each_higher_rank_notifies_once() -> None:
+    warning = [make_alert()]
+    critical = [make_alert(severity=Severity.BAD)]
+    outage = [make_alert(by=datetime.fromtimestamp(START, UTC))]
+    sent = send_each_hour(warning, critical, warning, critical, outage, outage)
+    assert list(map(len, sent)) == [1, 1, 0, 0, 1, 0]
+    assert len({notification.id for step in sent for notification in step}) == 3
+    ((state, _, _),) = simulate_notifications("xxxx")
+    upgraded = send_each_hour(critical, critical, outage, state=downgrade_state_to_format_11(state))
+    assert list(map(len, upgraded)) == [0, 0, 1]
+
+
+def test_later_alert_with_a_known_cause_is_sent_only_if_worse_or_left_over() -> None:
+    first, later = (make_alert(key, cause="a typo") for key in "ab")
+    worse = replace(later, severity=Severity.BAD)
+    unrelated = replace(later, cause="a full disk")
+    for last_step, kinds in (
+        ([first, worse], ["problem"]),
+        ([first, unrelated], ["problem"]),
+        ([later], ["problem", "solved"]),
+        ([], ["solved"]),
+    ):
+        _, joined, last = send_each_hour([first], [first, later], last_step)
+        assert (joined, [notification.kind for notification in last]) == ([], kinds)

@@ -21,13 +21,13 @@ from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable, StorageUnavailable
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.hierarchy import to_pem
-from tests.unit.api.issuer_settings import DNS, send
+from tests.unit.api.issuer_settings import CA, DNS, send
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.alerts.viewers import compute_active_alerts
 from tests.unit.services.endpoints.monitoring import INTERMEDIATE, SHOP, open_monitor
 from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.notifications.scene import Ring
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 
 DAY = timedelta(days=1)
 
@@ -221,3 +221,39 @@ async def test_failing_renewal_explains_an_expiring_endpoint(is_managed: bool, p
         await monitor.add()
         await monitor.run_checks()
         assert list(map(len, await list_subjects(monitor.api))) == problem_counts
+
+
+async def test_expired_certificate_with_a_fixed_cause_waits_only_for_a_near_retry() -> None:
+    async with open_api(clock=MovableClock()) as api:
+        await send(api, "PUT /dns/credentials/corp", 201, DNS)
+        credentials = api.services.settings.config.dns_credentials["corp"]
+        publish(api, "a.example.com", "credentials", days_left=-1, dns_challenge="corp")
+        api.services.issuer_settings.dns_status.record_test(credentials, "example.com", "BADSIG")
+        (alert,) = await send(api, "GET /alerts", 200)
+        assert alert["actions"] == []
+        assert "dns update" in alert["remedy"]
+        (of_owner,) = await compute_active_alerts(api.services, "alice")
+        assert of_owner.who_can_fix == "An administrator must correct the server's DNS credentials."
+        api.services.issuer_settings.dns_status.record_test(credentials, "example.com", "")
+        (alert,) = await send(api, "GET /alerts", 200)
+        assert alert["actions"]
+        assert "no longer detected" in alert["remedy"]
+        assert not await list_awaiting_retry(api)
+        api.services.clock.at += DAY - timedelta(minutes=1)
+        assert await list_awaiting_retry(api) == {"a.example.com"}
+
+
+@pytest.mark.parametrize("challenges", [("auto", "auto"), ("auto", "auto", "")])
+async def test_deleted_dns_credentials_give_one_alert(challenges: tuple[str, ...]) -> None:
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/corp", 201, DNS)
+        for number, challenge in enumerate(challenges):
+            await send(api, f"PUT /issuers/ca{number}", 201, CA)
+            params = certificate_params(
+                issuer=f"ca{number}", domain=f"www{number}.example.com", dns_challenge=challenge
+            )
+            await api.world.certificates.request(ALICE, params)
+        await send(api, "DELETE /dns/credentials/corp?force=true", 204)
+        for owner in (None, "alice"):
+            (subjects,) = await list_subjects(api, owner)
+            assert {"www0.example.com", "www1.example.com"} <= set(subjects)

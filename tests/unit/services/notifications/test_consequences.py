@@ -88,7 +88,9 @@ async def test_silence_covers_new_consequences_until_one_is_worse(problems, monk
         problems.append(build_consequence("bob", "db1"))
         assert await list_notified_receivers(site) == []
         problems[-1] = build_consequence("bob", "db1", outage_at=NOW)
-        assert await list_notified_receivers(site) == [ADMINISTRATORS, "bob"]
+        assert await list_notified_receivers(site) == [ADMINISTRATORS, "alice", "bob"]
+        assert "db1" in dict(site.sent)[ADMINISTRATORS].title
+        assert await site.call("GET", "silences") == []
         (alert,) = await site.call("GET", "alerts")
         assert alert["silenced_until"] is None
 
@@ -99,3 +101,15 @@ async def test_owner_silences_only_its_own_part_of_a_cause(problems, monkeypatch
         problems += [cause, build_consequence("alice", "web1"), build_consequence("bob", "db1")]
         await site.silence("", "alice")
         assert await list_notified_receivers(site) == [ADMINISTRATORS, "bob"]
+
+
+async def test_later_zone_or_host_of_a_notified_cause_is_sent_only_if_worse(problems, monkeypatch):
+    async with open_site(monkeypatch) as site:
+        problems += [replace(CAUSE, parts=("a.test",)), build_consequence("alice", "web1")]
+        await site.dispatch()
+        await site.restart()
+        problems[0] = replace(CAUSE, parts=("a.test", "b.test"))
+        problems.append(build_consequence("alice", "web2"))
+        assert await list_notified_receivers(site) == []
+        problems.append(build_consequence("alice", "web3", outage_at=NOW))
+        assert await list_notified_receivers(site) == [ADMINISTRATORS, "alice"]

@@ -10,6 +10,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
+from tests.unit.services.notifications.incident import publish_certificate
 from tests.unit.services.notifications.site import HEALTHY, open_site
 from tests.unit.services.world import NOW
 
@@ -78,3 +79,34 @@ async def test_request_counts_the_groups_that_it_does_not_read_and_receivers_get
         assert await site.call("GET", "alerts", "bob") == []
         await site.dispatch()
         assert len(dict(site.sent)["alice"].about) == 15
+
+
+async def test_warning_that_becomes_an_outage_notifies_and_names_the_site(monkeypatch):
+    old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=60)))
+    wrong = ServedCertificateProbe(why="nginx serves the certificate of app.test for shop.test: configure it")
+    async with open_site(monkeypatch) as site:
+        (warning,) = await report(site, await install(site, "shop.test", served=old))
+        await site.restart()
+        (outage,) = await report(site, await install(site, "shop.test", served=wrong))
+        assert (warning.severity, outage.severity) == (Severity.WARN, Severity.BAD)
+        assert outage.text.startswith("An outage is in progress.\n\nClients of shop.test get the wrong certificate.")
+
+
+async def test_agents_get_five_minutes_to_replace_an_expired_certificate(monkeypatch):
+    expired = ServedCertificateProbe(ok=True, serial="1", not_after=format_rfc3339(NOW - timedelta(hours=1)))
+    shop = InstalledCertificate(issuer="test", domain="shop.test", fingerprint="old", served=expired)
+    old = ServedCertificateProbe(serial="2", not_after=format_rfc3339(NOW + timedelta(days=60)))
+    async with open_site(monkeypatch) as site:
+        blog = await install(site, "blog.test", served=old)
+        publish_certificate(site, "alice", "shop.test", 90)
+        for host, certificates in (("web1", (shop, blog)), ("web2", (shop,))):
+            host_report = AgentHostReport(host=host, certificates=certificates)
+            site.api.services.activity.reports.accept_report("alice", host_report)
+        assert [(alert["severity"], alert["title"]) for alert in await site.call("GET", "alerts?q=web", "alice")] == [
+            ("critical", "Renewed certificates are being deployed to web1, web2"),
+            ("warning", "web1 serves an old certificate"),
+        ]
+        await site.dispatch()
+        assert {message.severity for _, message in site.sent} == {Severity.WARN}
+        await site.dispatch(minutes=5)
+        assert [message.severity for receiver, message in site.sent if receiver == "alice"] == [Severity.BAD] * 2

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from acme_manager.domain.alerts.silence import Silence
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.schedule import NotificationState
 from acme_manager.services.notifications.history import SENT_NOTIFICATIONS
 from tests.unit.services.notifications.incident import start_incident
@@ -48,3 +49,14 @@ async def test_problems_have_the_digests_and_levels_of_the_earlier_release(monke
         problems = await site.api.services.alerts.collector.list_all_problems()
     levels = {subject.digest: subject.level for subject in problems.iter_silence_subjects(problems.problems)}
     assert levels == {digest: level for silence in silences for digest, level in silence.levels.items()}
+
+
+async def test_fields_of_format_29_wait_for_all_nodes(monkeypatch):
+    monkeypatch.setattr(formats, "ALERT_LEVELS", formats.NEWEST + 1)
+    async with open_site(monkeypatch) as site:
+        start_incident(site)
+        await site.silence("revoked.test")
+        assert await site.dispatch()
+        history = await site.api.world.base.collections.open(SENT_NOTIFICATIONS).reread("")
+        stored = msgspec.json.encode([history, site.api.services.silencer.store.list_active()]).decode()
+        assert not [field for field in ("rank", "cause", "includes_consequences") if f'"{field}"' in stored]

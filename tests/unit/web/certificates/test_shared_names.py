@@ -49,7 +49,9 @@ async def test_both_owners_are_informed_of_a_shared_name() -> None:
         assert "Another owner also has a certificate for pay.example.com." in page.said
         title = "blog also obtained a certificate for pay.example.com"
         assert title in (await shop.get()).text
-        assert title in (await (await administrator(api)).get()).text
+        overview = (await (await administrator(api)).get()).text
+        assert title in overview
+        assert "ask an administrator" not in overview
         assert title not in (await blog.get()).text
         (entry,) = await entries(api, "?action=certificate.share", api.token(username="shop"))
         assert (entry["object"], entry["detail"]) == (

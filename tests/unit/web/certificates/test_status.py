@@ -11,7 +11,9 @@ from acme_manager.domain.health.health import HealthReason, evaluate_health
 from acme_manager.domain.health.status import describe_health
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
+from acme_manager.domain.versions.check import list_version_warnings
 from acme_manager.errors import IssuerUnavailable
+from acme_manager.services.certificates import reading
 from tests.unit.access.caller import Caller
 from tests.unit.access.principals import Principal
 from tests.unit.access.scene import DOMAIN, Scene, open_scene
@@ -119,3 +121,18 @@ def test_cli_formats_the_status_from_an_older_server():
     assert format_status(certificate).value == "Renewal failed"
     assert format_status({**certificate, "health": health}).value == "At risk: Renewal failed"
     assert format_status({"status": "offline", "severity": "warning"}).value == "offline"
+
+
+async def test_banner_states_the_expiry_the_cause_and_who_can_fix_it_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        reading, "list_version_warnings", lambda stored, _: list_version_warnings(stored, NOW + timedelta(days=100))
+    )
+    async with open_scene(tmp_path) as scene:
+        await break_dns_credentials(scene)
+        fail_renewal(scene)
+        publish_dns_certificate(scene, remaining_days=0)
+        banner = (await read_page(scene, PAGE)).one(id="certificate-page").one(class_="note")
+        assert banner.text.count("expired") == 1
+        assert "rejects the credentials" not in banner.text
+        banner = (await read_page(scene, PAGE, Principal.MEMBER)).one(id="certificate-page").one(class_="note")
+        assert banner.text.count("An administrator") == 1

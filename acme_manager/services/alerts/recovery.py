@@ -1,0 +1,29 @@
+"""Recognizes the hosts that have an expired certificate only because its renewal has just succeeded."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.services.alerts.node_state import NodeState
+from acme_manager.services.catalogue.host_status import HostStatus
+
+_MAX_DEPLOYMENT_TIME = timedelta(minutes=5)
+
+
+def find_recovering_certificates(state: NodeState, host: HostStatus) -> set[str]:
+    """Return the keys of the certificates that were renewed after their expiry, and that a working agent will fetch."""
+    if host.silent or host.disconnected_at or any(step.startswith("fetch ") for step in host.undone):
+        return set()
+    keys = set()
+    for deployment in host.problem_deployments:
+        if deployment.use is not HostDeploymentStatus.NOT_INSTALLED or not deployment.is_expired_predecessor:
+            continue
+        certificate = state.sources.deps.state.certificates.get(deployment.id.key)
+        if certificate is None or deployment.until is None:
+            continue
+        renewed_at = from_unix_milliseconds(certificate.issued_at)
+        if deployment.until <= renewed_at and abs(state.now - renewed_at) < _MAX_DEPLOYMENT_TIME:
+            keys.add(deployment.id.key)
+    return keys
