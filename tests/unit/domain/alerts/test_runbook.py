@@ -47,6 +47,8 @@ UNTESTED = {
     "generated key": "it resolves automatically",
     "revoked": "it resolves automatically",
     "messages": "it resolves automatically",
+    "deploying after expiry": "it resolves automatically",
+    "shared name": "tests/unit/web/certificates/test_shared_names.py covers it",
     "overloaded": "it needs a machine without CPU time",
     "config differs": "only Prometheus compares whole files",
     "locked out": "nobody can open a page",
