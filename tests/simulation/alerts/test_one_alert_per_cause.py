@@ -17,15 +17,6 @@ from tests.simulation.full_stack.cluster import Cluster, run_with_stopped_cluste
 _PAIR_SEED = 1
 _DEFAULT_PAIRS = 2
 _LONG_PAIRS = 6
-# These faults take nearly the same path as another fault.
-_LONG_FAULTS = {
-    "ca-account-deactivated",
-    "ca-policy-changed",
-    "dns-key-rotated",
-    "dns-secondary-stale",
-    "host-service-stopped",
-    "storage-policy-removed",
-}
 
 
 def choose_unrelated_pairs():
@@ -108,9 +99,7 @@ def simulate(*names: str) -> list[str]:
     return run_with_stopped_cluster(partial(inject_and_repair, faults), 0, print, node_count)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.long) if name in _LONG_FAULTS else name for name in FAULTS]
-)
+@pytest.mark.parametrize("name", FAULTS)
 def test_one_fault_gives_one_alert(name):
     assert simulate(name) == []
 
