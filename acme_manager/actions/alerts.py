@@ -11,7 +11,6 @@ import msgspec
 
 from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.health import count_visible_health
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert, AlertCount
@@ -32,25 +31,24 @@ from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, A
 from acme_manager.domain.problems.visibility import Reader
 from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.alerts.alerts import compute_problem_list
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
+from acme_manager.services.alerts.forecasts import explain_outage
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     CertificateProblemGroup,
     worst_severity,
 )
 from acme_manager.services.alerts.host_alerts import limit_host_alerts
-from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
+from acme_manager.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.services.catalogue.views import CatalogueQuery, DashboardOverview
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_ALERTS_FOR_FRESH_COUNT = 20
-_MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
 
@@ -96,9 +94,7 @@ class FirstPredictedOutage:
 
 async def build_overview_for_grouping(viewer: Viewer) -> DashboardOverview:
     """Return the overview of the viewer's certificates, with enough problems to group the problems by cause."""
-    return await current_services().catalogue.certificates.build_overview(
-        viewer.read_access, max_problems=_MAX_GROUPED_CERTIFICATES
-    )
+    return await current_services().catalogue.certificates.build_overview(viewer.read_access, max_problems=MAX_PROBLEMS)
 
 
 async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) -> VisibleAlerts:
@@ -107,14 +103,8 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     budgets = report_issuer_budgets(app_services.limits.budgets)
     if not viewer.sees_all:  # the names may be other owners' domains
         budgets = {name: budget.without_names() for name, budget in budgets.items()}
-    forecast = await app_services.alerts.forecasts.forecast_visible_certificates(
-        viewer.read_access, is_public=viewer.public
-    )
-    health = await count_visible_health(viewer)
-    state = NodeState(
-        sources=app_services.alerts.collector, scope=viewer.read_access, overview=overview, forecast=forecast
-    )
-    problems = await compute_problem_list(state)
+    collector = app_services.alerts.collector
+    problems, health, forecast = await collector.assess(viewer.read_access, overview, is_public=viewer.public)
     alerts = limit_host_alerts(await problems.build_alerts(build_reader(viewer)))
     return VisibleAlerts(alerts=alerts, problems=problems, forecast=forecast, health=health, budgets=budgets)
 
@@ -195,7 +185,7 @@ async def explain_first_outage(viewer: Viewer, visible: VisibleAlerts) -> FirstP
         for part in (alert, *alert.consequences[:MAX_LISTED_CONSEQUENCES])
         if not is_about_certificates(part)
     )
-    cause = await current_services().alerts.forecasts.explain_outage(outage, summaries, is_admin=viewer.admin)
+    cause = await explain_outage(current_services().alerts.collector, outage, summaries, is_admin=viewer.admin)
     return FirstPredictedOutage(visible.forecast, outage, cause)
 
 

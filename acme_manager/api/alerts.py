@@ -288,7 +288,7 @@ def _convert_consequence(consequence: ActiveAlert) -> AlertConsequence:
 def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProblemGroup) -> Iterator[AlertAction]:
     first = group.first
     path = f"{routes.url_prefix}/{compute_alert_id(alert)}"
-    has_active_cause = bool(alert.hidden_cause) or not is_about_certificates(alert)  # an order would fail again
+    has_active_cause = alert.foreign_cause is not None or not is_about_certificates(alert)  # an order would fail again
     if not has_active_cause and viewer.can_change_certificate(Scope.UPDATE, first.id):
         if group.count == 1 and can_be_fixed_by_renewal(first):
             yield _build_certificate_action("renew", "Renew now", first.id)

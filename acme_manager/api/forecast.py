@@ -8,9 +8,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.problems.active_alert import ActiveAlert
 from acme_manager.domain.problems.visibility import Reader, can_see
@@ -19,8 +17,7 @@ from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, desc
 from acme_manager.http_server.requests.auth import require_token_or_api_key
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.alerts.rules import find_problems
+from acme_manager.services.alerts.forecasts import build_forecast, explain_outage
 
 routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 
@@ -57,16 +54,15 @@ async def read_forecast() -> Response:
     omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
     can see.
     """
-    node_services = current_services()
+    collector = current_services().alerts.collector
     caller = require_token_or_api_key()
-    forecast = await node_services.alerts.forecasts.forecast_visible_certificates(
-        caller.read_access if caller else ALL_CERTIFICATES
-    )
+    reader = Reader.for_scope(caller.read_access if caller else ALL_CERTIFICATES)
+    forecast = await build_forecast(collector, await collector.report_health(reader.access))
     body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:
-        alerts = await _describe_installation_problems(caller, forecast)
-        explanation = await node_services.alerts.forecasts.explain_outage(outage, alerts, is_admin=caller is None)
+        alerts = await _describe_installation_problems(reader)
+        explanation = await explain_outage(collector, outage, alerts, is_admin=reader.is_admin)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
             body,
@@ -81,18 +77,13 @@ async def read_forecast() -> Response:
     return json_response(body)
 
 
-async def _describe_installation_problems(caller: Token | None, forecast: OutageForecast) -> list[Alert]:
+async def _describe_installation_problems(reader: Reader) -> list[Alert]:
     """Return the texts of the visible problems that belong to no owner, and may explain an outage."""
-    sources = current_services().alerts.collector
-    reader = Reader()
-    if caller is not None:
-        reader = Reader(owner_filter=caller.username.__eq__, access=caller.read_access, is_admin=False)
-    overview = await sources.catalogue.build_overview(reader.access)
-    problems = await find_problems(
-        NodeState(sources=sources, scope=reader.access, overview=overview, forecast=forecast)
-    )
+    collector = current_services().alerts.collector
+    overview = await collector.catalogue.build_overview(reader.access)
+    found, _, _ = await collector.assess(reader.access, overview)
     return [
         ActiveAlert(roots=[problem], reader=reader, at=overview.at).summary
-        for problem in problems
+        for problem in found.problems
         if not problem.subject.owners and can_see(reader, problem.subject)
     ]

@@ -17,6 +17,7 @@ from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_chunked_response, json_response
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
+from acme_manager.services.alerts.forecasts import build_forecast
 from acme_manager.services.catalogue.certificate_metrics import MetricFamily, Series, build_health_series
 from acme_manager.services.health.rollout import is_rollout_exempt_from_isolation
 from acme_manager.services.runtime.readiness import HealthResults
@@ -145,12 +146,14 @@ async def show_metrics() -> Response:
 
 
 async def _collect_health_series() -> list[tuple[MetricFamily, Series]]:
-    alerts = current_services().alerts
+    collector = current_services().alerts.collector
     try:
         if current_services().catalogue.certificates.is_rebuilding():  # waiting could time out the whole scrape
             return []
-        forecast = await alerts.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
-        return build_health_series(await alerts.health.count(ALL_CERTIFICATES), forecast)
+        health = await collector.report_health(ALL_CERTIFICATES)
+        if not health.is_complete:
+            return []
+        return build_health_series(health.totals, await build_forecast(collector, health))
     except StillStarting:  # zeros would claim that all is well
         return []
 

@@ -14,12 +14,16 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
+from acme_manager.domain.health.condition import (
+    HOST_CONDITION_CODES,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+)
 from acme_manager.domain.health.condition_rules import evaluate_condition
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 
-_HOST_PROBLEM_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 _VALID_CODES = frozenset({ConditionCode.ARRIVING, ConditionCode.ISSUED, ConditionCode.UNSEEN, ConditionCode.FINE})
 
 
@@ -78,7 +82,7 @@ def evaluate_certificate_status(
     condition: CertificateCondition, inputs: ConditionInputs, now: datetime
 ) -> CertificateStatus:
     """Return a certificate's own status. `condition` is the result of `evaluate_condition` for these inputs."""
-    if condition.code in _HOST_PROBLEM_CODES:  # which can hide a less urgent problem of the certificate
+    if condition.code in HOST_CONDITION_CODES:  # which can hide a less urgent problem of the certificate
         condition = evaluate_condition(replace(inputs, hosts={}, predecessor_end=None, never_delivered=()), now)
     if condition.code in _VALID_CODES:
         return CertificateStatus(Severity.GOOD, "Valid")

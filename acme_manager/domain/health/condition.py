@@ -153,6 +153,7 @@ class SettingsBlocker(msgspec.Struct, frozen=True, gc=False):
 
 
 CONDITION_CODES = tuple(ConditionCode)
+HOST_CONDITION_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 SEVERITIES = tuple(Severity)
 _URGENCY_RANKS = {pair: rank for rank, pair in enumerate(product(SEVERITIES, CONDITION_CODES))}
 

@@ -13,7 +13,12 @@ from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER,
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.certificate_status import summarize_deployment
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
+from acme_manager.domain.health.condition import (
+    HOST_CONDITION_CODES,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+)
 from acme_manager.domain.health.condition_rules import describe_expiry
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.status_labels import (
@@ -33,7 +38,6 @@ _EXPIRY_WARNING_LIFETIME_DIVISOR = 5
 _STUCK_RENEWAL_CODES = frozenset(
     {ConditionCode.FAILING, ConditionCode.NO_ISSUER, ConditionCode.UNRENEWABLE, ConditionCode.HELD}
 )
-_DEPLOYMENT_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 
 
@@ -103,7 +107,7 @@ def list_certificate_reasons(
             runbook_key=condition.runbook_key,
             outage_at=expires_at if lasts_until_expiry else condition.outage_at,
             is_outage=condition.is_outage,
-            label=_get_deployment_label(inputs, now) if condition.code in _DEPLOYMENT_CODES else "",
+            label=_get_deployment_label(inputs, now) if condition.code in HOST_CONDITION_CODES else "",
             is_critical=condition.severity is Severity.BAD,
         )
         if host_outage is not None and _describes_host(condition, inputs, host_outage.host):
@@ -151,7 +155,7 @@ def _affects_clients(condition: CertificateCondition, conditions: Iterable[Certi
 
 
 def _describes_host(condition: CertificateCondition, inputs: ConditionInputs, host: str) -> bool:
-    return condition.code in _DEPLOYMENT_CODES and any(
+    return condition.code in HOST_CONDITION_CODES and any(
         host in names for status, names in inputs.hosts.items() if status.needs_attention
     )
 

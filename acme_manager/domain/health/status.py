@@ -31,7 +31,7 @@ def describe_health(health: Health) -> Status:
     if not health.reasons:
         return Status(level.severity, level.label)
     reason = select_main_reason(health)
-    reason_label = reason.label or REASON_LABELS[reason.code]
+    reason_label = reason.label or REASON_LABELS.get(reason.code, reason.code)
     if level is HealthLevel.AT_RISK and (reason.is_critical or health.severity is Severity.BAD):
         return Status(Severity.BAD, "Critical risk", reason_label, reason.message)
     return Status(level.severity, level.label, reason_label, reason.message)

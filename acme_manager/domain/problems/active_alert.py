@@ -13,9 +13,10 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.problems.visibility import Reader, can_see
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 MAX_LISTED_CONSEQUENCES = 10
@@ -26,7 +27,7 @@ _HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
 class ActiveAlert:
     """The `roots` of an alert, the most urgent first, with a nested alert for each group of `consequences`.
 
-    If the reader may not see the cause, `hidden_cause` is a digest that identifies the cause, and `roots` are its
+    A `foreign_cause` is a cause that the reader may not see, or that is not sent to this receiver. `roots` are then its
     worst visible consequences. The text is written on demand, because a page shows few of thousands of alerts.
     """
 
@@ -34,7 +35,7 @@ class ActiveAlert:
     reader: Reader
     at: datetime
     consequences: Sequence[ActiveAlert] = ()
-    hidden_cause: str = ""
+    foreign_cause: Problem | None = None
 
     @cached_property
     def problems(self) -> Sequence[Problem]:
@@ -55,9 +56,19 @@ class ActiveAlert:
         return min(severities, key=lambda severity: severity.rank)
 
     @property
+    def foreign_cause_digest(self) -> str:
+        """A value that identifies the foreign cause without revealing its key; empty without such a cause."""
+        return compute_subject_digest(self.foreign_cause.group_key) if self.foreign_cause else ""
+
+    @property
     def who_can_fix(self) -> str:
-        """A sentence for a reader who may not see the cause; empty for other readers."""
-        return describe_who_can_fix(self.roots[0].code) if self.hidden_cause else ""
+        """A sentence about the foreign cause, with its title if the reader may see the cause; otherwise empty."""
+        if self.foreign_cause is None:
+            return ""
+        if not can_see(self.reader, self.foreign_cause.subject):
+            return describe_who_can_fix(self.roots[0].code)
+        cause = ActiveAlert(roots=[self.foreign_cause], reader=self.reader, at=self.at)
+        return f"Cause: {cause.summary.title}."
 
     @cached_property
     def summary(self) -> Alert:
@@ -68,7 +79,7 @@ class ActiveAlert:
         owners = {problem.subject.owner for problem in self.roots}
         return replace(
             alert,
-            key=f"caused by {self.hidden_cause}" if self.hidden_cause else alert.key,
+            key=f"caused by {self.foreign_cause_digest}" if self.foreign_cause else alert.key,
             severity=self.severity,
             by=self.outage_at,
             worse=max(filter(None, escalations), default=None),
@@ -91,7 +102,7 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)
         names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
-        alert = build_runbook_alert(alert.key, first.code, *names, reason=first.reason, for_owner=not reader.sees_all)
+        alert = build_runbook_alert(alert.key, first.code, *names, reason=first.reason, for_owner=not reader.is_admin)
     return replace(
         alert,
         severity=first.severity,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from datetime import datetime
 
@@ -9,7 +10,10 @@ import msgspec
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.health import HealthProblem
 from acme_manager.domain.problems.visibility import Reader, Subject
+
+ALREADY_BROKEN = -math.inf
 
 
 class Fix(msgspec.Struct, frozen=True):
@@ -22,6 +26,18 @@ class Fix(msgspec.Struct, frozen=True):
     action: str = ""
     needs_admin: bool = False
     read_only_page: str = ""
+
+
+class Blockage(msgspec.Struct, frozen=True, kw_only=True):
+    """The renewals that a problem stops: all renewals, or only the renewals that need one issuer or DNS setting."""
+
+    issuer: str = ""  # a healthy fallback CA takes over, unless `profile` is set
+    profile: str | None = None  # of `issuer`
+    dns_provider: str = ""
+    dns_credentials: str = ""
+    zones: tuple[str, ...] = ()  # of `dns_credentials`; an empty zone means all zones
+    works_until: float = ALREADY_BROKEN  # Unix seconds; for all renewals, or for a whole issuer
+    stops_crls: bool = False
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,6 +54,9 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     until: datetime | None = None  # when the problem ends automatically
     outage_at: datetime | None = None  # by default, the first outage that the forecast attributes to `key`
     escalated_at: datetime | None = None  # a later time causes another notification
+
+    blocks: tuple[Blockage, ...] = ()  # the affected certificates get the status "Renewal blocked"
+    affects: Sequence[HealthProblem] = ()  # the unmanaged objects that count as at risk, or as an outage
 
     names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
     reason: str = ""  # precedes the runbook entry's advice

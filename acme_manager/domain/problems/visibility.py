@@ -20,7 +20,7 @@ OwnerFilter = Callable[[str], bool]
 class Visibility(enum.Enum):
     """Who sees a subject besides its owners."""
 
-    EVERYONE = enum.auto()  # all viewers, and the receivers of administrators
+    EVERYONE = enum.auto()  # an owner's receiver is notified only of the consequences for that owner
     PUBLIC = enum.auto()  # administrators, auditors, and anonymous viewers under `ui.public_read`
     ADMINISTRATORS = enum.auto()  # and auditors
     OWNERS_ONLY = enum.auto()
@@ -31,7 +31,8 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
 
     - `ref`: None for the installation as a whole. The owner in `ref` sees the problem, and may silence it.
     - `shared_with`: further owners who see the problem.
-    - `resource`: what the restrictions of a viewer's token are compared with.
+    - `resource`: what the restrictions of a viewer's token are compared with. A restricted token can't see a
+      certificate without this field.
     """
 
     ref: Ref | None = None
@@ -43,6 +44,12 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
     def owner(self) -> str:
         """The owner of the object; empty for objects of the whole installation."""
         return self.ref.owner if self.ref else ""
+
+    @property
+    def is_certificate(self) -> bool:
+        """Whether the object is a managed certificate."""
+        has_certificate_ref = self.ref is not None and self.ref.kind is ObjectKind.CERTIFICATE
+        return has_certificate_ref or isinstance(self.resource, Certificate)
 
     @property
     def owners(self) -> tuple[str, ...]:
@@ -70,6 +77,13 @@ class Reader:
     only_token_id: str | None = None
     participant: ApprovalParticipant | None = None
 
+    @classmethod
+    def for_scope(cls, scope: CertificateAccessFilter, *, is_public: bool = False) -> Reader:
+        """Return a viewer of whom only the visible certificates are known."""
+        if scope.owner is None:
+            return cls(access=scope, is_admin=not is_public, is_public=is_public)
+        return cls(owner_filter=scope.owner.__eq__, access=scope, is_admin=False, is_public=is_public)
+
     @property
     def sees_all(self) -> bool:
         """Whether the reader sees all owners."""
@@ -79,7 +93,7 @@ class Reader:
 def can_see(reader: Reader, subject: Subject) -> bool:
     """Return True if a reader may know of a subject's problems."""
     if subject.visibility is Visibility.EVERYONE:
-        return reader.sees_all or not reader.is_receiver
+        return True
     if reader.is_public:
         return subject.visibility is Visibility.PUBLIC
     if reader.owner_filter is None:
@@ -92,4 +106,8 @@ def _passes_restrictions(reader: Reader, subject: Subject) -> bool:
         return reader.only_token_id in {None, subject.ref.name}
     if isinstance(subject.resource, ApprovalRequest):
         return reader.participant is None or reader.participant.may_view(subject.resource)
-    return subject.resource is None or not reader.access.is_restricted or reader.access.covers(subject.resource)
+    if not reader.access.is_restricted:
+        return True
+    if subject.resource is None:
+        return not subject.is_certificate
+    return reader.access.covers(subject.resource)

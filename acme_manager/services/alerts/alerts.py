@@ -1,35 +1,81 @@
-"""Computes the list of problems, from which pages, the API, notifications and silences get their alerts."""
+"""Computes the list of problems, from which alerts, health, metrics and renewal blockers follow."""
 
 from __future__ import annotations
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from collections.abc import Sequence
+from itertools import chain
+from typing import NamedTuple
+
+import attrs
+
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.health.health import HealthTotals
+from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter
+from acme_manager.services.alerts.blocked_renewals import add_blocked_renewals
+from acme_manager.services.alerts.forecasts import build_forecast
+from acme_manager.services.alerts.grouping import iter_cases
+from acme_manager.services.alerts.health_report import HealthReport, build_health_report
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.problem_list import ProblemList
-from acme_manager.services.alerts.rules import find_problems
+from acme_manager.services.alerts.rule import FAILED_RULE_CODE, Effect
+from acme_manager.services.alerts.rules import ProblemsByRule, link_problems, run_rules
+from acme_manager.services.catalogue.problem_selection import MAX_PROBLEMS
+from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.util.concurrency import CooperativeIterator
 
-_MAX_PROBLEM_CERTIFICATES = 10_000
+
+class Assessment(NamedTuple):
+    """The problems of one scope, and the figures that follow from them."""
+
+    problems: ProblemList
+    totals: HealthTotals
+    forecast: OutageForecast
 
 
 class AlertCollector(ProblemSources):
-    """Runs the rules on the services of this node."""
+    """Runs the rules on the services of this node. All methods raise Unavailable, as while the node starts."""
+
+    async def list_blocking_problems(self) -> Sequence[Problem]:
+        """Return the problems that stop renewals."""
+        state = NodeState(sources=self, scope=ALL_CERTIFICATES, now=self.deps.clock.now())
+        found = await run_rules(state, lambda rule: rule.effect is Effect.BLOCKS_RENEWALS)
+        return [problem for problem in chain(*found.values()) if problem.blocks]
+
+    async def report_health(self, scope: CertificateAccessFilter, *, is_public: bool = False) -> HealthReport:
+        """Return the health of a scope, without running the rules that have no effect on health."""
+        state = NodeState(sources=self, scope=scope, now=self.deps.clock.now())
+        _, health = await _run_health_rules(state, is_public=is_public)
+        return health
+
+    async def assess(
+        self, scope: CertificateAccessFilter, overview: DashboardOverview, *, is_public: bool = False
+    ) -> Assessment:
+        """Return the problems of a viewer's scope. `overview` covers the same scope."""
+        return await _assess(NodeState(sources=self, scope=scope, now=overview.at), overview, is_public=is_public)
 
     async def list_all_problems(self, has_receiver: OwnerFilter = lambda _owner: True) -> ProblemList:
-        """Return the list that all receivers share. Raises StorageUnavailable."""
-        overview = await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=_MAX_PROBLEM_CERTIFICATES)
-        forecast = await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
+        """Return the list that all receivers share."""
+        overview = await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=MAX_PROBLEMS)
         state = NodeState(
-            sources=self,
-            scope=ALL_CERTIFICATES,
-            overview=overview,
-            forecast=forecast,
-            is_shared=True,
-            has_receiver=has_receiver,
+            sources=self, scope=ALL_CERTIFICATES, now=overview.at, is_shared=True, has_receiver=has_receiver
         )
-        return await compute_problem_list(state)
+        return (await _assess(state, overview, is_public=False)).problems
 
 
-async def compute_problem_list(state: NodeState) -> ProblemList:
-    """Return the problems in the scope of a state."""
-    is_complete = state.overview.problem_count <= len(state.overview.problems)
-    return ProblemList(await find_problems(state), state.now, is_complete)
+async def _run_health_rules(state: NodeState, *, is_public: bool) -> tuple[ProblemsByRule, HealthReport]:
+    found = await run_rules(state, lambda rule: rule.effect is not None)
+    return found, await build_health_report(state, chain(*found.values()), is_public=is_public)
+
+
+async def _assess(state: NodeState, overview: DashboardOverview, *, is_public: bool) -> Assessment:
+    found, health = await _run_health_rules(state, is_public=is_public)
+    cases = [case async for case in CooperativeIterator(iter_cases(overview.problems, overview.requests))]
+    state = attrs.evolve(state, cases=cases, forecast=await build_forecast(state.sources, health))
+    remaining = await run_rules(state, lambda rule: rule not in found)
+    problems = await link_problems({**found, **remaining}, state)
+    has_failed_rule = any(problem.code == FAILED_RULE_CODE for problem in problems)
+    is_complete = not has_failed_rule and overview.problem_count <= len(overview.problems)
+    listed = await add_blocked_renewals(ProblemList(problems, state.now, is_complete), health.certificates)
+    return Assessment(listed, health.totals, state.forecast)

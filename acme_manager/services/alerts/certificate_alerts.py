@@ -26,7 +26,6 @@ from acme_manager.services.alerts.compatibility import (
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     CertificateProblemGroup,
-    iter_overview_cases,
 )
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.util.concurrency import CooperativeIterator
@@ -39,7 +38,7 @@ _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD
 
 async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     """Return a problem for each certificate and each failed request. The rule for hosts reports deployments."""
-    cases = CooperativeIterator(iter_overview_cases(state.overview))
+    cases = CooperativeIterator(state.cases)
     return [_build_problem(case, state.forecast) async for case in cases]
 
 

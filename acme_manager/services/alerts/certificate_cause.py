@@ -5,28 +5,24 @@ from __future__ import annotations
 from datetime import datetime
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.alerts.forecast import NEVER, OutageForecast
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
 from acme_manager.domain.problems.problem import Problem
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateProblem, iter_cases
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.problem_list import ProblemList
-from acme_manager.services.alerts.rules import RENEWAL_RULES, find_problems
-from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
+from acme_manager.services.alerts.rules import link_problems, run_rules
+from acme_manager.services.catalogue.views import CatalogueEntry
 
 
 async def find_renewal_cause(sources: ProblemSources, entry: CatalogueEntry, now: datetime) -> Problem | None:
     """Return the root problem that makes a certificate's renewal fail, now or later; None if none is known."""
     if not entry.health.reasons:
         return None
-    state = NodeState(
-        sources=sources,
-        scope=CertificateAccessFilter(entry.certificate.owner),
-        overview=_build_overview(entry, now),
-        forecast=OutageForecast(at=now.timestamp(), next_start=NEVER),
-    )
-    found = ProblemList(await find_problems(state, RENEWAL_RULES), now)
+    cases = list(iter_cases([entry])) if entry.condition.severity.needs_attention else []
+    state = NodeState(sources=sources, scope=CertificateAccessFilter(entry.certificate.owner), now=now, cases=cases)
+    by_rule = await run_rules(state, lambda rule: not rule.is_large)
+    found = ProblemList(await link_problems(by_rule, state), now)
     reason = select_main_reason(entry.health)
     for problem in found.problems:
         causes = found.list_causes(problem)
@@ -35,21 +31,3 @@ async def find_renewal_cause(sources: ProblemSources, entry: CatalogueEntry, now
         if causes and isinstance(problem.facts, CertificateProblem):
             return causes[0]
     return None
-
-
-def _build_overview(entry: CatalogueEntry, now: datetime) -> DashboardOverview:
-    problems = [entry] if entry.condition.severity.needs_attention else []
-    return DashboardOverview(
-        at=now,
-        total=1,
-        seen=0,
-        counts={},
-        problems=problems,
-        problem_count=len(problems),
-        attention_count=1,
-        failed_renewal_count=0,
-        requests=(),
-        following=(),
-        running=(),
-        days=(),
-    )

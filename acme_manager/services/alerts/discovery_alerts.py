@@ -94,6 +94,7 @@ def _build_problems(
                 outage_at=datetime.fromtimestamp(min(expiry_times), UTC),
                 escalated_at=datetime.fromtimestamp(max(expiry_times), UTC) if level is HealthLevel.OUTAGE else None,
                 fix=Fix(build_page_url("health", level=level, kind=SubjectKind.DISCOVERED), "View certificates"),
+                affects=[problem for problem in expiring.problems if problem.health.level is level],
                 facts=entries,
             )
 

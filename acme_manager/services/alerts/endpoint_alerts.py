@@ -8,7 +8,7 @@ from functools import partial
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert, build_endpoint_alert_key
-from acme_manager.domain.health.health import HealthLevel, evaluate_health
+from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind, evaluate_health
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import Reader, Subject
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -25,6 +25,14 @@ async def find_endpoint_problems(state: NodeState) -> Sequence[Problem]:
 def _iter_problems(status: EndpointStatus, now: datetime) -> Iterator[Problem]:
     """Yield an endpoint's problems, without their start: a restart resets the start, which must not end a silence."""
     endpoint = status.endpoint
+    affected = HealthProblem(
+        kind=SubjectKind.ENDPOINT,
+        id=endpoint.id,
+        title=endpoint.title,
+        owner=endpoint.owner,
+        page=endpoint.page,
+        health=status.health,
+    )
     for code in sorted({reason.code for reason in status.health.reasons}):
         health = evaluate_health((reason for reason in status.health.reasons if reason.code == code), now)
         group = build_endpoint_alert_key(code, endpoint.owner)
@@ -37,6 +45,7 @@ def _iter_problems(status: EndpointStatus, now: datetime) -> Iterator[Problem]:
             subject=Subject(ref=Ref(kind=ObjectKind.ENDPOINT, name=endpoint.key, owner=endpoint.owner)),
             severity=health.severity,
             outage_at=outage_at,
+            affects=(affected,),
             group=group,
             facts=status,
             describe=partial(_describe, now),

@@ -6,10 +6,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import partial
 
-import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
@@ -22,81 +20,68 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
 from acme_manager.domain.health.health import Health, HealthProblem, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
-from acme_manager.ports.clock import Clock
 from acme_manager.services.alerts.crl_expiry import explain_crl_outage
-from acme_manager.services.alerts.health_report import HealthReporter
+from acme_manager.services.alerts.health_report import HealthReport
+from acme_manager.services.alerts.node_state import ProblemSources
 from acme_manager.services.alerts.obstacles import describe_obstacle
-from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX, parse_host_alert_owner
-from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import CooperativeIterator
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class OutageForecaster:
-    """Finds the first outage overall, of each certificate, and of each alert. Predicts nothing itself."""
+async def build_forecast(sources: ProblemSources, health: HealthReport) -> OutageForecast:
+    """Return the first outage overall, of each certificate, and of each alert. Predicts nothing itself."""
+    unverified_count = await sources.catalogue.count_unverified(health.scope)
+    unix_now = sources.deps.clock.now().timestamp()
+    outages = _EarliestOutageCollector(unix_now)
+    async for row in CooperativeIterator(health.certificates):
+        outages.record(row.health, certificate=row.key)
+    async for problem in CooperativeIterator(health.unmanaged):
+        outages.record(problem.health, unmanaged=problem)
+    all_outages = [*outages.earliest.values(), *health.hosts.list_earliest_outages(unix_now)]
+    forecast = OutageForecast.from_outages(unix_now, all_outages, unverified_count)
+    return replace(forecast, find_host_outage=partial(health.hosts.find_outage_time, unix_now=unix_now))
 
-    state: ClusterState
-    clock: Clock
-    catalogue: CertificateCatalogue
-    health: HealthReporter
 
-    async def forecast_visible_certificates(
-        self, access: CertificateAccessFilter, *, is_public: bool = False
-    ) -> OutageForecast:
-        """Return the forecast for everything that a viewer may see. Raises StillStarting."""
-        rows = await self.catalogue.list_unhealthy_rows(access)
-        unmanaged = await self.health.list_unmanaged_problems(access, is_public=is_public)
-        unverified_count = await self.catalogue.count_unverified(access)
-        unix_now = self.clock.now().timestamp()
-        outages = _EarliestOutageCollector(unix_now)
-        async for row in CooperativeIterator(rows):
-            outages.record(row.health, certificate=row.key)
-        async for problem in CooperativeIterator(unmanaged):
-            outages.record(problem.health, unmanaged=problem)
-        hosts = await self.health.get_host_index(access)
-        all_outages = [*outages.earliest.values(), *hosts.list_earliest_outages(unix_now)]
-        forecast = OutageForecast.from_outages(unix_now, all_outages, unverified_count)
-        return replace(forecast, find_host_outage=partial(hosts.find_outage_time, unix_now=unix_now))
-
-    async def explain_outage(self, outage: PredictedOutage, active_alerts: Iterable[Alert], *, is_admin: bool) -> Alert:
-        """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
-        if outage.crl_issuer:
-            return explain_crl_outage(outage, active_alerts, self.clock.now())
-        key = outage.obstacle
-        existing = next((alert for alert in active_alerts if alert.key == key), None)
-        if existing:
-            return existing
-        reason = outage.reason
-        if reason is None or outage.host:
-            title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
-            if self.state.certificates.get(outage.certificate) is None:
-                title = f"{outage.host} serves a certificate that this server no longer has"
-            page = build_host_page_url(parse_host_alert_owner(key), outage.host)
-            return Alert(key=key, severity=Severity.WARN, title=title, page=page)
-        if reason.code == ReasonCode.RENEWAL_BLOCKED:
-            obstacle = describe_obstacle(key)
-            advice = render_advice(obstacle.runbook_key, is_admin=is_admin, specific_advice=obstacle.detail)
-            return replace(obstacle, detail=advice)
-        severity = rate_outage(datetime.fromtimestamp(outage.at, UTC), self.clock.now())
-        alert = Alert(
-            key=key or outage.certificate,
-            severity=severity,
-            title=reason.message,
-            detail=reason.render_advice(is_admin=is_admin),
+async def explain_outage(
+    sources: ProblemSources, outage: PredictedOutage, active_alerts: Iterable[Alert], *, is_admin: bool
+) -> Alert:
+    """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
+    if outage.crl_issuer:
+        return explain_crl_outage(outage, active_alerts, sources.deps.clock.now())
+    key = outage.obstacle
+    existing = next((alert for alert in active_alerts if alert.key == key), None)
+    if existing:
+        return existing
+    reason = outage.reason
+    if reason is None or outage.host:
+        title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
+        if sources.deps.state.certificates.get(outage.certificate) is None:
+            title = f"{outage.host} serves a certificate that this server no longer has"
+        page = build_host_page_url(parse_host_alert_owner(key), outage.host)
+        return Alert(key=key, severity=Severity.WARN, title=title, page=page)
+    if reason.code == ReasonCode.RENEWAL_BLOCKED:
+        obstacle = describe_obstacle(key)
+        advice = render_advice(obstacle.runbook_key, is_admin=is_admin, specific_advice=obstacle.detail)
+        return replace(obstacle, detail=advice)
+    severity = rate_outage(datetime.fromtimestamp(outage.at, UTC), sources.deps.clock.now())
+    alert = Alert(
+        key=key or outage.certificate,
+        severity=severity,
+        title=reason.message,
+        detail=reason.render_advice(is_admin=is_admin),
+    )
+    if outage.unmanaged is not None:
+        return alert
+    certificate_id = CertificateId.from_key(outage.certificate)
+    condition = (await sources.catalogue.get_entry(certificate_id)).condition
+    if condition.code == reason.code:  # an expiry's condition also says why the certificate was not renewed
+        alert = replace(
+            alert,
+            severity=condition.severity,
+            title=condition.sentence,
+            detail=condition.render_advice(is_admin=is_admin),
         )
-        if outage.unmanaged is not None:
-            return alert
-        certificate_id = CertificateId.from_key(outage.certificate)
-        condition = (await self.catalogue.get_entry(certificate_id)).condition
-        if condition.code == reason.code:  # an expiry's condition also says why the certificate was not renewed
-            alert = replace(
-                alert,
-                severity=condition.severity,
-                title=condition.sentence,
-                detail=condition.render_advice(is_admin=is_admin),
-            )
-        return replace(alert, page=build_certificate_page_url(certificate_id))
+    return replace(alert, page=build_certificate_page_url(certificate_id))
 
 
 class _EarliestOutageCollector:

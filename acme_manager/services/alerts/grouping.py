@@ -13,11 +13,11 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.health.condition import HOST_CONDITION_CODES, CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import parse_go_time
-from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.services.catalogue.views import CatalogueEntry, IssuanceAttemptEntry
 
 # Causes that have nothing to do with the certificate itself.
 _EXTERNAL_CAUSES = frozenset(
@@ -35,7 +35,6 @@ _EXTERNAL_CAUSES = frozenset(
 )
 # Causes that are fixed once for a whole zone, regardless of the issuer.
 _ZONE_CAUSES = frozenset({"unknown_zone", "dns", "caa"})
-HOST_CONDITION_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 _NUMBER = re.compile(r"\d+")
 
 
@@ -154,14 +153,16 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         return issuers.pop() if len(issuers) == 1 else ""
 
 
-def iter_overview_cases(overview: DashboardOverview) -> Iterator[CertificateProblem]:
-    """Yield the failing certificates and requests of an overview, without the certificates whose hosts need a fix."""
-    for entry in overview.problems:
+def iter_cases(
+    entries: Iterable[CatalogueEntry], requests: Iterable[IssuanceAttemptEntry] = ()
+) -> Iterator[CertificateProblem]:
+    """Yield the failing certificates and requests, without the certificates whose hosts need a fix."""
+    for entry in entries:
         if entry.condition.code not in HOST_CONDITION_CODES:
             yield CertificateProblem(
                 id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition
             )
-    for work in overview.requests:
+    for work in requests:
         if work.condition is not None:
             yield CertificateProblem(id=work.id, has_certificate=False, about=work.about, condition=work.condition)
 

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from weakref import WeakKeyDictionary
 
 import attrs
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.forecast import NEVER, OutageForecast
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.alerts.forecasts import OutageForecaster
+from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.services.alerts.system import (
     SystemAlertContext,
@@ -24,7 +24,6 @@ from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.host_index import HostGroupKey
 from acme_manager.services.catalogue.host_row import HostRow
 from acme_manager.services.catalogue.hosts import HostCatalogue
-from acme_manager.services.catalogue.views import DashboardOverview
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
@@ -42,7 +41,6 @@ class ProblemSources:
     acme_clients: AcmeClientQueries
     catalogue: CertificateCatalogue
     hosts: HostCatalogue
-    forecasts: OutageForecaster
     shared_names: SharedNameMonitor
     tlsa: TlsaMonitor
     endpoints: EndpointRegistry
@@ -51,6 +49,7 @@ class ProblemSources:
     node_alerts: NodeAlertExchange
     approvals: Approvals
     fetches: CertificateFetchLog
+    failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once
     # The problems of each host, with the time at which they were found. A host gets a new row when it changes.
     host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Mapping[HostGroupKey, Sequence[Problem]]]] = attrs.field(
         factory=WeakKeyDictionary
@@ -61,23 +60,18 @@ class ProblemSources:
 class NodeState:
     """What this node knows at one time.
 
-    `scope` selects the indexes to read, so that a team's page does not pay for other teams' problems. `overview` and
-    `forecast` cover that scope. With `is_shared`, the list serves all receivers, so it also needs the problems that
-    only single owners see.
+    `scope` selects the indexes to read, so that a team's page does not pay for other teams' problems. The failing
+    certificates (`cases`) and the `forecast` cover that scope. Both follow from health, so both are empty for a rule
+    with an effect on health. With `is_shared`, the list serves all receivers, so it also needs the problems that only
+    single owners see.
     """
 
     sources: ProblemSources
     scope: CertificateAccessFilter
-    overview: DashboardOverview
-    forecast: OutageForecast
+    now: datetime
+    cases: Sequence[CertificateProblem] = ()
+    forecast: OutageForecast = attrs.Factory(
+        lambda state: OutageForecast(at=state.now.timestamp(), next_start=NEVER), takes_self=True
+    )
     is_shared: bool = False
     has_receiver: OwnerFilter = lambda _owner: True  # a rule may skip costly work for other owners
-
-    @property
-    def now(self) -> datetime:
-        """The time of the state."""
-        return self.overview.at
-
-
-Rule = Callable[[NodeState], Awaitable[Iterable[Problem]]]
-"""Finds one kind of problem, whoever will read about it."""

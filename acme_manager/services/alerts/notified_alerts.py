@@ -94,7 +94,7 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
         by=min((summary.by for summary in summaries if summary.by), default=None),
         worse=max((summary.worse for summary in summaries if summary.worse), default=None),
         parts=tuple(part for summary in summaries for part in summary.parts),
-        cause=" ".join(sorted({alert.hidden_cause or alert.roots[0].group_key for alert in alerts})),
+        cause=" ".join(sorted({alert.foreign_cause_digest or alert.roots[0].group_key for alert in alerts})),
     )
 
 

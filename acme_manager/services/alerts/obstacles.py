@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 
@@ -15,7 +15,8 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode, RenewalObstacle, iter_obstacle_reasons
 from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import Reader, Visibility
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.errors import IN_CONFIG_FILE_HINT
 from acme_manager.services.activity.fetches import CertificateFetchLog
@@ -31,8 +32,6 @@ from acme_manager.services.alerts.renewal_blockers import (
 from acme_manager.services.alerts.system import (
     DNS_CREDENTIALS_ALERT_PREFIX,
     SystemAlertContext,
-    find_issuance_blockers,
-    find_issuer_problems,
 )
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
@@ -45,10 +44,12 @@ from acme_manager.services.state.tables import ObservableTable
 class RenewalObstacleTracker:
     """The catalogue's ObstacleSource. A refresh without a change takes no pass over the certificates."""
 
+    find_blocking_problems: Callable[[], Awaitable[Sequence[Problem]]]
     context: SystemAlertContext
     state: ClusterState
     fetches: CertificateFetchLog
     budgets: CaRateLimitBudgets
+    _problems: Sequence[Problem] = attrs.field(default=(), init=False)
     _blockers: RenewalBlockers | None = attrs.field(default=None, init=False)
     _blockers_version: object = attrs.field(default=None, init=False)
     _rate_limit_outages: Mapping[str, float] = attrs.field(factory=dict, init=False)  # by certificate key
@@ -66,7 +67,10 @@ class RenewalObstacleTracker:
 
     async def refresh(self, rows: ObservableTable[CatalogueRow], now: datetime) -> Collection[str]:
         """Update the obstacles, and return the keys of the certificates whose reasons may have changed."""
-        blockers = RenewalBlockers.collect(self.context, self.state.token_index, self.fetches, self.budgets)
+        self._problems = await self.find_blocking_problems()
+        blockers = RenewalBlockers.collect(
+            self._problems, self.context, self.state.token_index, self.fetches, self.budgets
+        )
         changed_keys = await self._refresh_rate_limits(blockers, rows, now)
         previous = self._blockers
         self._blockers = blockers
@@ -118,8 +122,8 @@ class RenewalObstacleTracker:
         """Return the reason for an obstacle, with no more details than the owner of a certificate may see."""
         if key not in self._reasons:
             alert = describe_obstacle(key)
-            for problem in (*find_issuance_blockers(self.context), *find_issuer_problems(self.context)):
-                if problem.key == key:
+            for problem in self._problems:
+                if problem.key == key and problem.subject.visibility is Visibility.EVERYONE:
                     active = describe_from_runbook([problem], Reader())
                     alert = replace(active, detail="See the alert on the Overview page for the cause and the fix.")
             self._reasons[key] = HealthReason(

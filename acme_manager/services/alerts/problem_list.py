@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 import attrs
@@ -25,7 +25,8 @@ class ProblemList:
 
     problems: Sequence[Problem]
     at: datetime
-    is_complete: bool = True  # False if there are too many failing certificates to list them all
+    is_complete: bool = True  # False if a rule has failed, or there are too many failing certificates to list them all
+    unlisted_keys: Collection[str] = ()  # the notification keys of problems that worse problems stand for
     _causes: Mapping[str, Problem] = attrs.field(init=False)  # by key
     _positions_by_owner: Mapping[str, Sequence[int]] | None = attrs.field(default=None, init=False)
 
@@ -42,6 +43,10 @@ class ProblemList:
                 return ()
             chain[problem.key] = problem
         return list(reversed(chain.values()))
+
+    def get_root(self, problem: Problem) -> Problem:
+        """Return a problem's first cause, or the problem itself if it has no cause."""
+        return next(iter(self.list_causes(problem)), problem)
 
     def iter_silence_subjects(self, problems: Iterable[Problem]) -> Iterator[AlertSubject]:
         """Yield problems and their parts as silences compare them."""
@@ -65,13 +70,13 @@ class ProblemList:
 
         roots = defaultdict[_AlertKey, list[Problem]](list)
         consequences = defaultdict[_AlertKey, list[Problem]](list)
-        of_hidden_causes = defaultdict[_AlertKey, list[Problem]](list)
+        of_foreign_causes = defaultdict[_AlertKey, list[Problem]](list)
         async for problem in CooperativeIterator(await self._list_candidates(reader)):
             if not can_see(reader, problem.subject):
                 continue
             causes = self.list_causes(problem) if problem.caused_by else ()
-            if causes and not can_see(reader, causes[0].subject):
-                of_hidden_causes[causes[0].group_key, get_share(problem)].append(problem)
+            if causes and _is_foreign(causes[0], reader):
+                of_foreign_causes[causes[0].group_key, get_share(problem)].append(problem)
             elif causes and not stands_alone(problem):
                 consequences[causes[0].group_key, get_share(causes[0])].append(problem)
             else:
@@ -80,9 +85,9 @@ class ProblemList:
         async for key, group in CooperativeIterator(roots.items()):
             nested = self._group(consequences[key], reader) if key in consequences else ()
             alerts.append(ActiveAlert(roots=group, reader=reader, at=self.at, consequences=nested))
-        async for (cause, _), group in CooperativeIterator(of_hidden_causes.items()):
+        async for group in CooperativeIterator(of_foreign_causes.values()):
             first, *others = self._group(group, reader)
-            alerts.append(dataclasses.replace(first, consequences=others, hidden_cause=compute_subject_digest(cause)))
+            alerts.append(dataclasses.replace(first, consequences=others, foreign_cause=self.get_root(group[0])))
         return alerts
 
     def _group(self, consequences: Iterable[Problem], reader: Reader) -> Sequence[ActiveAlert]:
@@ -94,7 +99,7 @@ class ProblemList:
         return sorted(alerts, key=lambda alert: (len(self.list_causes(alert.roots[0])), alert.severity.rank))
 
     async def _list_candidates(self, reader: Reader) -> Sequence[Problem]:
-        """Return at least the visible problems. Each of many teams' receivers reads only its own part of the list."""
+        """Return all problems, or for a receiver of certain owners only the problems of these owners."""
         if reader.owner_filter is None or not reader.is_receiver:
             return self.problems
         if self._positions_by_owner is None:
@@ -106,3 +111,10 @@ class ProblemList:
         owners = filter(reader.owner_filter, self._positions_by_owner)
         positions = {position for owner in owners for position in self._positions_by_owner[owner]}
         return [self.problems[position] for position in sorted(positions)]
+
+
+def _is_foreign(cause: Problem, reader: Reader) -> bool:
+    """Return True if a reader gets no alert about the cause itself."""
+    if reader.is_receiver and not reader.sees_all and not cause.subject.owners:
+        return True
+    return not can_see(reader, cause.subject)

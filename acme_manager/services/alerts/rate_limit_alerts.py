@@ -15,6 +15,8 @@ from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFI
 from acme_manager.services.alerts.system import SystemAlertContext, build_issuer_subject
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 
+FORECAST_ALERT_PREFIX = "forecast "
+
 
 def find_exhausted_rate_limits(context: SystemAlertContext) -> Iterable[Problem]:
     """Return the issuers whose exhausted rate limits block all orders, or all orders for a domain."""
@@ -47,7 +49,7 @@ async def find_insufficient_rate_limits(state: NodeState) -> Iterable[Problem]:
         if key in state.forecast.obstacles:
             text = describe_obstacle(key)
             problem = Problem(
-                key=f"forecast {key}",
+                key=FORECAST_ALERT_PREFIX + key,
                 code="insufficient limits",
                 names=(name,),
                 title=text.title,

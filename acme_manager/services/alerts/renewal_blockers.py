@@ -1,9 +1,8 @@
-"""Finds what blocks renewals and deliveries, now or from a known time."""
+"""Matches certificates with the problems that block renewals, and with the expiry dates that are no problem yet."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import attrs
 
@@ -14,11 +13,12 @@ from acme_manager.domain.alerts.forecast import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, get_pause_end
 from acme_manager.domain.limits.ca_rate_limits import RenewalExemption
+from acme_manager.domain.problems.problem import ALREADY_BROKEN, Problem
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.system import (
+    ACCOUNT_ALERT_PREFIX,
     DNS_CREDENTIALS_ALERT_PREFIX,
     SystemAlertContext,
-    find_issuance_blockers,
 )
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
@@ -27,17 +27,12 @@ from acme_manager.services.state.token_index import TokenIndex
 BlockerDeadlines = Mapping[str, float]
 """The time (Unix seconds) until which each prerequisite of certificates works, by alert key."""
 
-ALREADY_BROKEN = -math.inf
 # Prefixes of alert keys:
 TOKEN_ALERT_PREFIX = "token "  # noqa: S105 a key prefix
 EXPIRY_ALERT_PREFIX = "expiry "
 RATE_LIMIT_ALERT_PREFIX = "limits of "
-_ISSUER_WARNING_PREFIX = "account at "
 EXPIRING_DEPENDENCIES = ("secret id", "expiry server certificate")
 """Dependencies that expire at a known time, even if no action is needed yet."""
-_DNS_PREFIX = "dns "
-_PLUGIN_PREFIX = "plugin "
-_RENEWAL_WORKER = "renewal"
 
 
 @attrs.frozen(kw_only=True, repr=False)
@@ -57,32 +52,46 @@ class RenewalBlockers:
 
     @classmethod
     def collect(
-        cls, context: SystemAlertContext, tokens: TokenIndex, fetches: CertificateFetchLog, budgets: CaRateLimitBudgets
+        cls,
+        problems: Iterable[Problem],
+        context: SystemAlertContext,
+        tokens: TokenIndex,
+        fetches: CertificateFetchLog,
+        budgets: CaRateLimitBudgets,
     ) -> RenewalBlockers:
-        """Collect the current blockers."""
+        """Index the problems by what they block."""
         at = context.clock.now()
         horizon = at.timestamp() + FORECAST_HORIZON_SECONDS
-        global_blockers = _find_global_blockers(context)
         without_fallback = [name for name in context.settings.issuers if not _has_healthy_fallback_ca(context, name)]
         paused_until_by_issuer = {
             name: get_pause_end(budgets.get_ledger(name), ACCOUNT_BUCKET, at)
             for name in without_fallback
             if budgets.get_limits(name).renewals_exempt is not RenewalExemption.ALL
         }
-        issuer_blockers = {name: _find_issuer_blockers(context, name) for name in without_fallback}
+        deadlines = _list_expiry_times(context, without_fallback)
+        of_choices = dict[tuple[str, str], str]()
+        failed_zones = dict[str, Collection[str]]()
+        for problem in problems:
+            for blockage in problem.blocks:
+                if blockage.dns_credentials:
+                    failed_zones[blockage.dns_credentials] = set(blockage.zones)
+                elif blockage.dns_provider:
+                    of_choices["", blockage.dns_provider] = problem.key
+                elif blockage.profile is not None:
+                    of_choices[blockage.issuer, blockage.profile] = problem.key
+                elif blockage.issuer in deadlines:
+                    deadlines[blockage.issuer][problem.key] = blockage.works_until
         return cls(
             context=context,
             fetches=fetches,
-            of_issuers={
-                name: {**global_blockers, **issuer_blockers.get(name, {})} for name in context.settings.issuers
-            },
+            of_issuers={name: deadlines[""] | deadlines.get(name, {}) for name in context.settings.issuers},
             issuers_without_fallback=without_fallback,
             pauses={name: until.timestamp() for name, until in paused_until_by_issuer.items() if until > at},
             tokens=tokens,
             horizon=horizon,
             owners_with_expiring_tokens=tokens.list_owners_with_final_expiry_before(horizon),
-            of_choices=_find_unusable_profiles_and_dns_providers(context),
-            failed_zones={name: set(zones) for name, zones in context.dns_status.find_blocking_failures().items()},
+            of_choices=of_choices,
+            failed_zones=failed_zones,
         )
 
     @property
@@ -145,62 +154,20 @@ def iter_failed_credentials_keys(
                 yield DNS_CREDENTIALS_ALERT_PREFIX + name
 
 
-def _find_global_blockers(context: SystemAlertContext) -> BlockerDeadlines:
-    """Return the blockers of orders at every CA, or of deliveries to every host."""
-    expiry_times = context.dependencies.expiry_times
-    now = context.clock.now()
-    workers = [
-        run
-        for run in context.worker_runs.latest_runs()
-        if run.worker == _RENEWAL_WORKER and (run.error or run.is_overdue(now))
-    ]
-    hooks = [part for part in _failing_dependencies(context) if part.startswith(_PLUGIN_PREFIX)]
-    broken = [problem.key for problem in find_issuance_blockers(context)]
-    broken += [f"worker {run.worker}" for run in workers]
-    broken += hooks
-    return {part: expiry_times[part] for part in EXPIRING_DEPENDENCIES if part in expiry_times} | dict.fromkeys(
-        broken, ALREADY_BROKEN
-    )
-
-
-def _find_issuer_blockers(context: SystemAlertContext, issuer: str) -> BlockerDeadlines:
-    """Return the blockers of orders at one CA."""
-    deadlines = dict[str, float]()
-    finding = context.issuer_findings.get(issuer)
-    part = f"{EXPIRY_ALERT_PREFIX}issuer.{issuer}.ca_bundle"
-    if part in context.dependencies.expiry_times:
-        deadlines[part] = context.dependencies.expiry_times[part]
-    if finding is not None and not finding.ok:
-        deadlines[f"issuer {issuer}"] = ALREADY_BROKEN
-    elif finding is not None and finding.chain_defect:
-        deadlines[f"{_ISSUER_WARNING_PREFIX}{issuer}"] = ALREADY_BROKEN
-    elif finding is not None and finding.own_end is not None:
-        deadlines[f"{_ISSUER_WARNING_PREFIX}{issuer}"] = finding.own_end.timestamp()
-    return deadlines
+def _list_expiry_times(context: SystemAlertContext, issuers: Iterable[str]) -> dict[str, dict[str, float]]:
+    """Return when the dependencies of each issuer expire. An empty name stands for all issuers."""
+    times = context.dependencies.expiry_times
+    dependencies = {name: [f"{EXPIRY_ALERT_PREFIX}issuer.{name}.ca_bundle"] for name in issuers}
+    dependencies[""] = list(EXPIRING_DEPENDENCIES)
+    return {name: {key: times[key] for key in keys if key in times} for name, keys in dependencies.items()}
 
 
 def is_ca_expiry(alert_key: str, works_until: float) -> bool:
     """Return True if a deadline is the expiry of a CA certificate, the only warning of an issuer that has a date."""
-    return alert_key.startswith(_ISSUER_WARNING_PREFIX) and works_until != ALREADY_BROKEN
+    return alert_key.startswith(ACCOUNT_ALERT_PREFIX) and works_until != ALREADY_BROKEN
 
 
 def _has_healthy_fallback_ca(context: SystemAlertContext, issuer: str) -> bool:
     """Return whether another CA takes over if one can't be used."""
     findings = map(context.issuer_findings.get, context.settings.issuers[issuer].fallback)
     return any(finding is not None and finding.ok for finding in findings)
-
-
-def _find_unusable_profiles_and_dns_providers(context: SystemAlertContext) -> Mapping[tuple[str, str], str]:
-    """Return the alert key of each unusable profile and DNS provider, by `_profile_and_dns_provider_keys`."""
-    alert_keys = {
-        ("", part.removeprefix(_DNS_PREFIX)): part
-        for part in _failing_dependencies(context)
-        if part.startswith(_DNS_PREFIX)
-    }
-    for name, finding in context.issuer_findings.all().items():
-        alert_keys |= {(name, profile): f"{_ISSUER_WARNING_PREFIX}{name}" for profile in finding.withdrawn}
-    return alert_keys
-
-
-def _failing_dependencies(context: SystemAlertContext) -> Iterator[str]:
-    return (part for part, error in context.dependencies.latest_results().items() if error)

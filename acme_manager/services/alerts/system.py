@@ -20,7 +20,7 @@ from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.problem import Blockage, Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -61,6 +61,7 @@ DNS_CREDENTIALS_ALERT_PREFIX = "failed DNS credentials "
 NO_LEADER_ALERT_KEY = "leader"
 _READ_ONLY_MESSAGE = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
 _ISSUANCE = Subject(visibility=Visibility.EVERYONE)
+_ALL_ISSUANCE = (Blockage(stops_crls=True),)
 _CLUSTER = Subject(visibility=Visibility.PUBLIC)
 
 
@@ -109,6 +110,7 @@ def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
             key=key,
             code=error.runbook_key,
             subject=_ISSUANCE,
+            blocks=_ALL_ISSUANCE,
             names=("This node",),
             reason=str(error),
             severity=Severity.BAD,
@@ -120,6 +122,7 @@ def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
         key=NO_LEADER_ALERT_KEY,
         code=runbook_key,
         subject=_ISSUANCE,
+        blocks=_ALL_ISSUANCE,
         reason=detail,
         severity=Severity.BAD,
         fix=Fix("cluster"),
@@ -141,6 +144,7 @@ def _find_unavailable_storage(context: SystemAlertContext) -> Iterator[Problem]:
             key="storage",
             code=runbook_key,
             subject=_ISSUANCE,
+            blocks=_ALL_ISSUANCE,
             severity=Severity.BAD,
             title=get_runbook_entry("storage").title,
             reason=detail,
@@ -171,9 +175,24 @@ def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
             code = _issuer_runbook_key(context.settings.issuers.get(name), finding)
             summary = f"This issuer can't issue or renew certificates.{_describe_failover(context, name)}"
             reason = append_error(summary, format_as_sentence(finding.error))
-            yield problem(key=ISSUER_ALERT_PREFIX + name, code=code, reason=reason, since=finding.since)
+            outage = Blockage(issuer=name, stops_crls=True)
+            yield problem(
+                key=ISSUER_ALERT_PREFIX + name, code=code, reason=reason, since=finding.since, blocks=(outage,)
+            )
         if finding.warning:
-            yield problem(key=ACCOUNT_ALERT_PREFIX + name, code=finding.warning_key, reason=finding.warning)
+            blocks = tuple(_iter_warning_blockages(name, finding))
+            yield problem(
+                key=ACCOUNT_ALERT_PREFIX + name, code=finding.warning_key, reason=finding.warning, blocks=blocks
+            )
+
+
+def _iter_warning_blockages(issuer: str, finding: IssuerHealth) -> Iterator[Blockage]:
+    if finding.ok and finding.chain_defect:
+        yield Blockage(issuer=issuer)
+    elif finding.ok and finding.own_end is not None:
+        yield Blockage(issuer=issuer, works_until=finding.own_end.timestamp())
+    for profile in finding.withdrawn:
+        yield Blockage(issuer=issuer, profile=profile)
 
 
 def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem]:
@@ -191,6 +210,7 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
             subject=Subject(ref=Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name), visibility=Visibility.PUBLIC),
             names=(name,),
             reason=reason,
+            blocks=(Blockage(dns_credentials=name, zones=tuple(failures)),),
             parts=tuple(failures) if can_store_parts else (),
             fix=_build_credentials_fix(context, name),
         )
@@ -306,7 +326,9 @@ def _find_failing_dependencies(context: SystemAlertContext) -> Iterator[Problem]
         yield Problem(key="leader elsewhere", code="forwarding", subject=_CLUSTER, reason=detail, fix=Fix("cluster"))
     for part, error in context.dependencies.latest_results().items():
         if error and error != _storage_error_caused_by_down_nodes(context):
-            yield Problem(key=part, code=part, subject=_CLUSTER, names=(part.partition(" ")[2],), reason=error)
+            kind, _, name = part.partition(" ")
+            blocks = {"plugin": (Blockage(),), "dns": (Blockage(dns_provider=name),)}.get(kind, ()) if name else ()
+            yield Problem(key=part, code=part, subject=_CLUSTER, names=(name,), reason=error, blocks=blocks)
 
 
 def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
@@ -326,6 +348,7 @@ def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
                 since=run.succeeded if run.error else run.ended,
                 fix=Fix("cluster"),
                 group=f"workers {shared_cause}" if shared_cause else "",
+                blocks=(Blockage(),) if run.worker == "renewal" else (),
                 notified_as=key,
                 facts=run,
                 describe=_describe_workers,

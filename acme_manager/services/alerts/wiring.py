@@ -9,10 +9,9 @@ from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.alerts.alerts import AlertCollector
-from acme_manager.services.alerts.forecasts import OutageForecaster
-from acme_manager.services.alerts.health_report import HealthReporter
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.services.alerts.obstacles import RenewalObstacleTracker
+from acme_manager.services.alerts.rules import RULES
 from acme_manager.services.alerts.server_url import ManualUrlMetric
 from acme_manager.services.alerts.system import SystemAlertContext
 from acme_manager.services.catalogue.wiring import CatalogueServices
@@ -37,8 +36,6 @@ class AlertServices:
 
     context: SystemAlertContext
     collector: AlertCollector
-    forecasts: OutageForecaster
-    health: HealthReporter
     recent_counts: ExpiringCache[AlertCount]  # by viewer
 
 
@@ -77,40 +74,35 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         restore_reviews=access.restore_reviews,
         offboarded_users=access.offboarding.users,
     )
-    catalogue.certificates.add_reason_source(tlsa)
-    catalogue.certificates.add_reason_source(endpoints)
-    catalogue.certificates.set_endpoint_verifier(endpoints.verify_certificate)
-    catalogue.certificates.add_obstacle_source(
-        RenewalObstacleTracker(context=alert_context, state=deps.state, fetches=activity.fetches, budgets=budgets)
-    )
-    discovered_expiry = catalogue.discovered_expiry
-    reporter = HealthReporter(
-        context=alert_context,
-        catalogue=catalogue.certificates,
-        hosts=catalogue.hosts,
-        problem_sources=[discovered_expiry, endpoints],
-    )
-    forecasts = OutageForecaster(state=deps.state, clock=deps.clock, catalogue=catalogue.certificates, health=reporter)
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,
         catalogue=catalogue.certificates,
         hosts=catalogue.hosts,
-        forecasts=forecasts,
         shared_names=shared_names,
         tlsa=tlsa,
         endpoints=endpoints,
         acme_clients=acme_clients,
         discovery=activity.discovery,
-        discovered_expiry=discovered_expiry,
+        discovered_expiry=catalogue.discovered_expiry,
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
         fetches=activity.fetches,
     )
+    for rule in RULES:
+        if rule.reasons is not None:
+            catalogue.certificates.add_reason_source(rule.reasons(alerts))
+    catalogue.certificates.set_endpoint_verifier(endpoints.verify_certificate)
+    obstacles = RenewalObstacleTracker(
+        find_blocking_problems=alerts.list_blocking_problems,
+        context=alert_context,
+        state=deps.state,
+        fetches=activity.fetches,
+        budgets=budgets,
+    )
+    catalogue.certificates.add_obstacle_source(obstacles)
     return AlertServices(
         context=alert_context,
         collector=alerts,
-        forecasts=forecasts,
-        health=reporter,
         recent_counts=ExpiringCache(_COUNT_TTL_SECONDS, _MAX_CACHED_COUNTS),
     )

@@ -29,7 +29,6 @@ from acme_manager.domain.health.condition import (
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
-    ConditionRemedy,
 )
 from acme_manager.domain.health.condition_rules import (
     evaluate_condition,
@@ -49,6 +48,7 @@ from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.expiry import ExpirySummary, summarize_expiry
 from acme_manager.services.catalogue.health_index import CertificateHealthIndex, ObstacleSource, ReasonSource
 from acme_manager.services.catalogue.host_indexes import HostIndexes
+from acme_manager.services.catalogue.problem_selection import MAX_PROBLEMS_PER_PAGE, select_problem_rows
 from acme_manager.services.catalogue.row import (
     SORT_KEYS,
     CatalogueRow,
@@ -112,8 +112,8 @@ class CatalogueRowCache:
         self.reports = reports
         self.attempts = make_unsuccessful_attempts_table(deps.ring)
         self.failed_request_keys: set[str] = set()  # keys of failed requests for certificates that don't exist
-        # Overview entries of certificates whose hosts need a fix, each with its time: in a large fleet, most do.
-        self.host_problem_entries: dict[str, tuple[datetime, CatalogueEntry]] = {}
+        # Overview entries of certificates with a problem, each with its time: a mass failure has thousands.
+        self.problem_entries: dict[str, tuple[datetime, CatalogueEntry]] = {}
         self.is_active = False  # True after the first query
         self.update_needed = WakeupEvent()
         self.version = 0  # changes with the list of certificates, but not with their conditions
@@ -205,7 +205,7 @@ class CatalogueRowCache:
         return now
 
     def _refresh_row(self, key: str, now: datetime) -> None:
-        self.host_problem_entries.pop(key, None)
+        self.problem_entries.pop(key, None)
         certificate = self.state.certificates.get(key)
         if certificate is None:
             self._remove_row(key)
@@ -475,7 +475,7 @@ class CertificateCatalogue:
         self,
         access: CertificateAccessFilter,
         *,
-        max_problems: int = 1000,
+        max_problems: int = MAX_PROBLEMS_PER_PAGE,
         upcoming_count: int = 12,
         days: int = 30,
         zone: tzinfo = UTC,
@@ -506,7 +506,7 @@ class CertificateCatalogue:
             upcoming = sorted(upcoming, key=SORT_KEYS["due"])[:upcoming_count]
             if len(upcoming) == upcoming_count:
                 latest_due = upcoming[-1].due
-        urgent = await get_sorted_page(problem_rows, SORT_KEYS["condition"], limit=max_problems)
+        urgent = await select_problem_rows(problem_rows, max_problems)
         return DashboardOverview(
             at=now,
             total=len(visible),
@@ -550,12 +550,14 @@ class CertificateCatalogue:
         return entries
 
     def _get_problem_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
-        """Return an entry for the overview. A problem on hosts is reused, with its timeline, until the row changes."""
-        built_at, entry = self._rows.host_problem_entries.get(row.key, (now, None))
-        if entry is None or now < built_at or entry.health is not row.health:
-            entry = self._build_entry(row, now)
-            if entry.condition.remedy is ConditionRemedy.HOSTS:
-                self._rows.host_problem_entries[row.key] = (now, entry)
+        """Return an entry for the overview, which is reused until the row or its condition changes."""
+        built_at, entry = self._rows.problem_entries.get(row.key, (now, None))
+        if entry is not None and entry.certificate is row.certificate and entry.health is row.health:
+            until = entry.condition.until
+            if built_at <= now and (until is None or now < until):
+                return entry
+        entry = replace(self._build_entry(row, now), plan=None, timeline=None)  # time alone changes these fields
+        self._rows.problem_entries[row.key] = (now, entry)
         return entry
 
     def _build_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:

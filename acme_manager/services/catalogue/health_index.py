@@ -25,7 +25,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 
 
 class ReasonSource(Protocol):
-    """A service that knows problems of single certificates, and raises its own alerts about them."""
+    """A service that knows problems of single certificates. Its rule registers the service: see `Rule.reasons`."""
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each certificate whose reasons change, while the block runs."""

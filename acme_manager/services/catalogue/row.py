@@ -78,6 +78,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     due: float = NEVER
     overdue_at: float = 0.0  # 0 if no renewal is planned
     code: ConditionCode = ConditionCode.UNKNOWN
+    runbook_key: str = ""  # of the condition
     deployment: DeploymentState = DeploymentState.NOT_REPORTED
     condition_severity: Severity = Severity.WARN
     has_problem: bool = True  # its condition needs an alert
@@ -137,6 +138,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
         if facts.predecessor_end is not None:
             self.expires_in_use = min(self.expires, facts.predecessor_end.timestamp())
         self.code = condition.code
+        self.runbook_key = condition.runbook_key
         self.has_problem = condition.severity.needs_attention
         self.condition_severity = condition.severity
         self._update_urgency()

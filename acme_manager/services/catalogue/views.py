@@ -187,6 +187,7 @@ class DashboardOverview(msgspec.Struct, frozen=True, kw_only=True):
     `problems` has the most urgent of the `problem_count` certificates with problems. `following` has the certificates
     that are due next, without problems or a bulk operation. `requests` are failed requests that left no certificate,
     newest first. `seen` is the number of certificates that were verified as served within the last day.
+    The entries in `problems` have neither a plan nor a timeline.
     """
 
     at: datetime

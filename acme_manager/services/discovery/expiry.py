@@ -45,10 +45,6 @@ class DiscoveredExpiryMonitor:
         self._by_viewer: dict[CertificateAccessFilter, tuple[object, ExpiringCertificates]] = {}
         self._lock = trio.Lock()
 
-    async def list_health_problems(self, access: CertificateAccessFilter) -> Sequence[HealthProblem]:
-        """Return the problems of the visible certificates. Raises StillStarting."""
-        return (await self.find_expiring(access)).problems
-
     async def find_expiring(self, access: CertificateAccessFilter) -> ExpiringCertificates:
         """Return the visible certificates that have a problem. Raises StillStarting."""
         async with self._lock:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from datetime import datetime
 from operator import attrgetter
@@ -27,7 +27,7 @@ from acme_manager.domain.endpoints.status import (
     evaluate_endpoint,
     list_unmonitored_names,
 )
-from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind
+from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import AccessDenied, NotFound
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
@@ -85,7 +85,7 @@ class EndpointRegistry:
         self.endpoints = self.settings.table
         self.states = self.results.table
         self._statuses: dict[str, EndpointStatus] = {}  # by ID
-        self._problems: dict[str, HealthProblem] = {}  # by ID
+        self._problem_ids: set[str] = set()
         self._ids_by_certificate: dict[str, set[str]] = {}
         self._certificate_listeners: list[Callable[[str], None]] = []
         self.endpoints.add_listener(self._update_status)
@@ -167,19 +167,9 @@ class EndpointRegistry:
                 return EndpointEvidence.INSUFFICIENT
         return EndpointEvidence.VERIFIED
 
-    async def list_health_problems(self, access: CertificateAccessFilter) -> Sequence[HealthProblem]:
-        """Return the visible endpoints that have an outage or are at risk."""
-        now = self._deps.clock.now()
-        problems = []
-        async for endpoint_id in CooperativeIterator(tuple(self._problems)):
-            status = self._get_current_status(endpoint_id, now)
-            if status is not None and status.health.reasons and self.is_accessible(status.endpoint, access):
-                problems.append(self._problems[endpoint_id])
-        return problems
-
     async def list_problem_statuses(self, access: CertificateAccessFilter) -> list[EndpointStatus]:
         """Return the statuses of the visible endpoints that have a problem."""
-        statuses = CooperativeIterator(self._iter_statuses(sorted(self._problems), self._deps.clock.now()))
+        statuses = CooperativeIterator(self._iter_statuses(sorted(self._problem_ids), self._deps.clock.now()))
         return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
 
     async def list_unverified_alert_keys(self) -> set[str]:
@@ -214,7 +204,7 @@ class EndpointRegistry:
 
     def _remove_status(self, endpoint_id: str) -> set[str]:
         """Remove a status from all indexes, and return the keys of its certificates."""
-        self._problems.pop(endpoint_id, None)
+        self._problem_ids.discard(endpoint_id)
         status = self._statuses.pop(endpoint_id, None)
         certificate_keys = status.certificate_keys if status else set()
         for certificate_key in certificate_keys:
@@ -228,11 +218,4 @@ class EndpointRegistry:
         for certificate_key in status.certificate_keys:
             self._ids_by_certificate.setdefault(certificate_key, set()).add(endpoint_id)
         if status.health.reasons:
-            self._problems[endpoint_id] = HealthProblem(
-                kind=SubjectKind.ENDPOINT,
-                id=endpoint_id,
-                title=status.endpoint.title,
-                owner=status.endpoint.owner,
-                page=status.endpoint.page,
-                health=status.health,
-            )
+            self._problem_ids.add(endpoint_id)

@@ -139,6 +139,7 @@ class NotificationDispatcher:
         hidden_keys.update(self.alerts.node_alerts.list_all_keys())
         owners = NamePatternMatcher(pattern for receiver in self.notifier.receivers for pattern in receiver.owners)
         problems = await self.alerts.list_all_problems(owners.matches_name)
+        hidden_keys.update(problems.unlisted_keys)
         await self.silencer.end_exceeded_silences(problems)
         async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name

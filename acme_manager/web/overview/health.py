@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.health import count_visible_health, list_visible_problems
+from acme_manager.actions.health import report_visible_health
 from acme_manager.domain.health.health import PROBLEM_LEVELS, SubjectKind
 from acme_manager.http_server.requests.query import describe_choices, parse_query
 from acme_manager.http_server.responses.json import stream_json_list
@@ -32,11 +32,12 @@ async def show_health_page() -> Response:
     """Show one page of the rows that the Overview's tiles count, or return all matches as JSON."""
     viewer = await get_current_viewer()
     query = parse_query(HealthPageQuery)
-    rows = await list_visible_problems(viewer, query.level, query.kind)
+    health = await report_visible_health(viewer)
+    rows = await health.list_sorted_problems(level=query.level, kind=query.kind)
     if wants_json():
         return stream_json_list(describe_problem(row) for _, row in rows)
     page = select_keyed_page(rows, parse_page_request()).convert_rows(describe_problem)
-    totals = await count_visible_health(viewer)
+    totals = health.totals
     kind = SubjectKind(query.kind) if query.kind else None
     counts = {level: totals.by_kind[kind][level] if kind else totals.count(level) for level in PROBLEM_LEVELS}
     return await render_page("health.html", viewer, page=page, level=query.level, kind=kind, counts=counts)

@@ -25,6 +25,7 @@ from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import AcmeManagerError, CertificateExists, IssuerRateLimited, StillStarting, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
+from acme_manager.services.alerts.forecasts import build_forecast
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -200,7 +201,8 @@ class _Year:
                 continue
             services, at = self._leader.world.services, self._clock.now()
             try:
-                forecast = await services.alerts.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
+                collector = services.alerts.collector
+                forecast = await build_forecast(collector, await collector.report_health(ALL_CERTIFICATES))
             except StillStarting:
                 continue
             until = datetime.max.replace(tzinfo=UTC)

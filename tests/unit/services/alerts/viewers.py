@@ -6,8 +6,6 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.problems.active_alert import ActiveAlert
 from acme_manager.domain.problems.visibility import Reader
-from acme_manager.services.alerts.alerts import compute_problem_list
-from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.wiring import Services
 
 
@@ -17,11 +15,8 @@ async def compute_active_alerts(
     sources = services.alerts.collector
     scope = CertificateAccessFilter(owner)
     overview = await sources.catalogue.build_overview(scope)
-    forecast = await sources.forecasts.forecast_visible_certificates(scope)
-    problems = await compute_problem_list(NodeState(sources=sources, scope=scope, overview=overview, forecast=forecast))
-    is_admin = not (owner or is_public)
-    reader = Reader(owner_filter=owner.__eq__ if owner else None, access=scope, is_admin=is_admin, is_public=is_public)
-    return await problems.build_alerts(reader)
+    problems, _, _ = await sources.assess(scope, overview, is_public=is_public)
+    return await problems.build_alerts(Reader.for_scope(scope, is_public=is_public))
 
 
 async def compute_viewed_alerts(

@@ -11,7 +11,8 @@ from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.services.alerts import alerts, rules
+from acme_manager.services.alerts import rules
+from acme_manager.services.alerts.rule import Rule
 from tests.unit.services.notifications.site import ADMINISTRATORS, open_site
 from tests.unit.services.world import NOW
 
@@ -27,11 +28,7 @@ def build_consequence(owner: str, name: str, **fields) -> Problem:
 def problems(monkeypatch) -> list[Problem]:
     """The result of the only registered rule."""
     found = []
-
-    async def rule(_state):
-        return found
-
-    monkeypatch.setattr(alerts, "find_problems", lambda state, *_: rules.find_problems(state, [rule]))
+    monkeypatch.setattr(rules, "RULES", [Rule("test", lambda _state: found)])
     return found
 
 

@@ -1,0 +1,82 @@
+"""What a rule declares about itself, and the checks of its results."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+import attrs
+import structlog
+
+from acme_manager.domain.alerts.runbook import find_runbook_entry
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import Subject, Visibility
+from acme_manager.errors import Unavailable
+from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.node_state import NodeState, ProblemSources
+from acme_manager.services.catalogue.health_index import ReasonSource
+
+_log = structlog.get_logger(__name__)
+
+FAILED_RULE_CODE = "failed rule"
+Finder = Callable[[NodeState], Iterable[Problem] | Awaitable[Iterable[Problem]]]
+
+
+class Effect(enum.Enum):
+    """How a rule's problems change health. Health and metrics run only the rules with an effect."""
+
+    BLOCKS_RENEWALS = enum.auto()  # `Problem.blocks`; runs inside each query of the catalogue, and must not query it
+    UNMANAGED_HEALTH = enum.auto()  # `Problem.affects`
+
+
+@attrs.frozen(eq=False, repr=False)
+class Rule:
+    """Finds one kind of problem, whoever will read about it. For notifications, rules run only on the leader.
+
+    - `reasons`: returns the service that gives the health index the same findings for single managed certificates.
+    - `needs_full_scope`: an owner's request skips the rule, whose problems neither concern owners nor cause theirs.
+    - `is_large`: a certificate's page skips the rule, which can find thousands of problems that stop no renewal.
+    """
+
+    name: str
+    find: Finder
+    effect: Effect | None = None
+    reasons: Callable[[ProblemSources], ReasonSource] | None = None
+    needs_full_scope: bool = False
+    is_large: bool = False
+
+    async def run(self, state: NodeState) -> Sequence[Problem]:
+        """Return the rule's problems, or one problem that reports the rule's failure. Raises Unavailable."""
+        if self.needs_full_scope and state.scope.owner is not None:
+            return ()
+        try:
+            found = self.find(state)
+            problems = list(await found if isinstance(found, Awaitable) else found)
+            for problem in problems:
+                self._validate(problem)
+        except Unavailable:
+            raise
+        except Exception:  # noqa: BLE001 one rule must not hide the problems of the other rules
+            if self.name not in state.sources.failed_rules:
+                state.sources.failed_rules.add(self.name)
+                _log.exception(
+                    "internal error while checking for problems. Please report this as a bug",
+                    rule=self.name,
+                    alerted_as="failed rule",
+                )
+            subject = Subject(visibility=Visibility.EVERYONE)
+            return [Problem(key=f"failed rule {self.name}", code=FAILED_RULE_CODE, subject=subject, names=(self.name,))]
+        state.sources.failed_rules.discard(self.name)
+        return problems
+
+    def _validate(self, problem: Problem) -> None:
+        """Raise ValueError for a problem that has no text, or whose effect would not reach health."""
+        if not (problem.describe or problem.title or find_runbook_entry(problem.code)):
+            raise ValueError(f"the code '{problem.code}' has no entry in runbook.toml")
+        if problem.blocks and self.effect is not Effect.BLOCKS_RENEWALS:
+            raise ValueError("a rule that sets `blocks` needs Effect.BLOCKS_RENEWALS")
+        if problem.affects and self.effect is not Effect.UNMANAGED_HEALTH:
+            raise ValueError("a rule that sets `affects` needs Effect.UNMANAGED_HEALTH")
+        is_indexed = self.reasons is not None or isinstance(problem.facts, CertificateProblem)
+        if problem.outage_at and not is_indexed and problem.subject.is_certificate:
+            raise ValueError("a rule that reports the outage of a managed certificate needs `reasons`")

@@ -1,0 +1,130 @@
+"""What one rule gives to alerts, health, metrics and notifications, and what happens if a rule is faulty."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.endpoints.state import EndpointProblemCode
+from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
+from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
+from acme_manager.domain.problems.problem import Blockage, Problem
+from acme_manager.domain.problems.visibility import Reader, Subject, can_see
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.errors import IssuerUnavailable
+from acme_manager.services.alerts import rules
+from acme_manager.services.alerts.rule import Effect, Rule
+from tests.unit.api.issuer_settings import DNS, send
+from tests.unit.services.notifications.incident import publish_certificate
+from tests.unit.services.notifications.site import ADMINISTRATORS, Site, open_site
+from tests.unit.services.world import NOW
+
+PROBLEM = Problem(key="secret-key", code="backup", reason="secret-reason")
+CERTIFICATE = Subject(ref=Ref(kind=ObjectKind.CERTIFICATE, name="alice/test/a.test", owner="alice"))
+OUTAGE = evaluate_health([HealthReason(code="new_code", message="Down.", is_outage=True)], NOW)
+AFFECTED = HealthProblem(kind=SubjectKind.ENDPOINT, id="1", title="shop", owner="alice", page="", health=OUTAGE)
+
+
+def add_rule(monkeypatch: pytest.MonkeyPatch, effect: Effect | None = None) -> list[Problem]:
+    """Register a rule, and return the list of its results."""
+    found = []
+    monkeypatch.setattr(rules, "RULES", [*rules.RULES, Rule("tests", lambda _state: found, effect)])
+    return found
+
+
+async def list_notifications(site: Site) -> list[tuple[str, str]]:
+    await site.dispatch(minutes=5)
+    return sorted((receiver, message.kind) for receiver, message in site.sent)
+
+
+async def test_blocking_problem_sets_the_status_and_alerts_the_owner(monkeypatch):
+    found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
+    async with open_site(monkeypatch) as site:
+        publish_certificate(site, "alice", "a.test", 45)
+        found.append(replace(PROBLEM, blocks=(Blockage(issuer="test"),)))
+        (row,) = await site.call("GET", "health", "alice")
+        (alert,) = await site.call("GET", "alerts", "alice")
+        assert (alert["title"], alert["outage_at"]) == ("Renewal blocked: a.test", row["health"]["outage_at"])
+        assert alert["who_can_fix"]
+        assert [cause["consequence_count"] for cause in await site.call("GET", "alerts")] == [1]
+        assert await list_notifications(site) == [(ADMINISTRATORS, "problem"), ("alice", "problem")]
+        assert "secret-" not in f"{row} {alert} {dict(site.sent)['alice']}"
+        await site.silence("", "alice")
+        found.clear()
+        assert await site.call("GET", "health") == []
+        assert await list_notifications(site) == [(ADMINISTRATORS, "solved"), ("alice", "solved")]
+
+
+async def test_failure_and_expiry_do_not_resolve_a_blocked_renewal(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        await send(site.api, "PUT /dns/credentials/corp", 201, DNS | {"zones": ["bad.test"]})
+        credentials = site.api.services.settings.config.dns_credentials["corp"]
+        site.api.services.issuer_settings.dns_status.record_test(credentials, "bad.test", "BADSIG")
+        for days_left, cause in ((45, ""), (20, "credentials"), (-1, "credentials")):
+            publish_certificate(site, "alice", "a.bad.test", days_left, cause, dns_challenge="corp")
+            assert [kind for receiver, kind in await list_notifications(site) if receiver == "alice"] == ["problem"]
+            assert len(await site.call("GET", "alerts", "alice")) == 1
+
+
+async def test_problem_of_an_unmanaged_object_reaches_health_and_the_forecast(monkeypatch):
+    found = add_rule(monkeypatch, Effect.UNMANAGED_HEALTH)
+    async with open_site(monkeypatch) as site:
+        found.append(replace(PROBLEM, subject=Subject(shared_with=("alice",)), affects=[AFFECTED]))
+        for reader, count in ((ADMINISTRATORS, 1), ("alice", 1), ("bob", 0)):
+            assert len(await site.call("GET", "health", reader)) == count
+            assert len(await site.call("GET", "alerts", reader)) == count
+            assert (await site.call("GET", "status", reader))["health"]["outage"] == count
+        assert (await site.call("GET", "forecast"))["subject"] == "shop"
+
+
+async def test_faulty_rule_is_reported_and_neither_hides_nor_resolves_alerts(monkeypatch):
+    found = add_rule(monkeypatch)
+    async with open_site(monkeypatch) as site:
+        found.append(PROBLEM)
+        await site.dispatch()
+        publish_certificate(site, "alice", "a.test", -1, "caa")
+        for faulty in (
+            None,
+            replace(PROBLEM, code="bakup"),
+            replace(PROBLEM, blocks=(Blockage(),)),
+            replace(PROBLEM, affects=[AFFECTED]),
+            replace(PROBLEM, subject=CERTIFICATE, outage_at=NOW),
+        ):
+            found[:] = [faulty]
+            titles = {alert["title"] for alert in await site.call("GET", "alerts", "alice")}
+            assert titles == {"Alerts about tests may be missing", "Expired: a.test"}
+        assert await list_notifications(site) == [*[(ADMINISTRATORS, "problem")] * 2, ("alice", "problem")]
+
+
+async def test_owner_is_notified_with_the_cause_that_the_page_shows(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        site.api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        publish_certificate(site, "alice", "a.test", -1, "ca_unavailable")
+        (alert,) = await site.call("GET", "alerts", "alice")
+        assert await list_notifications(site) == [(ADMINISTRATORS, "problem"), ("alice", "problem")]
+        assert f"\n\nCause: {alert['title']}." in dict(site.sent)["alice"].text
+
+
+async def test_mass_failure_hides_no_other_failure_and_its_entries_are_reused(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        for number in range(9):
+            publish_certificate(site, "bob", f"{number}.test", 10 + number, "ca_unavailable")
+        publish_certificate(site, "alice", "owner.test", 20, "ca_unavailable")
+        publish_certificate(site, "bob", "cause.test", 21, "caa")
+        catalogue = site.api.services.catalogue.certificates
+        entries = (await catalogue.build_overview(ALL_CERTIFICATES, max_problems=4)).problems
+        assert [entry.certificate.domain for entry in entries] == ["0.test", "1.test", "owner.test", "cause.test"]
+        publish_certificate(site, "bob", "1.test", 11, "dns")
+        unchanged, changed, *_ = (await catalogue.build_overview(ALL_CERTIFICATES)).problems
+        assert unchanged is entries[0]
+        assert changed.condition.cause == "dns"
+
+
+def test_restricted_token_sees_no_certificate_whose_names_are_unknown():
+    assert can_see(Reader.for_scope(CertificateAccessFilter("alice")), CERTIFICATE)
+    assert not can_see(Reader.for_scope(CertificateAccessFilter("alice", keys=("alice/test/b.test",))), CERTIFICATE)
+
+
+def test_every_reason_has_a_label():
+    assert {*ReasonCode, *EndpointProblemCode} <= REASON_LABELS.keys()
