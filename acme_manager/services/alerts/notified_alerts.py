@@ -104,7 +104,7 @@ def _format_title(alert: ActiveAlert) -> str:
     outage = next(outages, None)
     if outage is None:
         return alert.summary.title
-    return outage.summary.title if alert.hidden_cause else f"{outage.summary.title}. Cause: {alert.summary.title}"
+    return outage.summary.title if alert.foreign_cause else f"{outage.summary.title}. Cause: {alert.summary.title}"
 
 
 def _format_text(alert: ActiveAlert) -> str:

@@ -13,8 +13,8 @@ from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.services.activity.host_report_record import decode_host_report, encode_host_report
+from acme_manager.services.alerts.notified_alerts import select_notified_alerts
 from tests.unit.api.cluster.forecasts import api, clock, forecast, read_days_until_outage
-from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import administrator
 
@@ -35,9 +35,11 @@ def report(api, *crls, host="gate", **options):
 
 
 async def crl_alerts(api, owner=None):
-    alerts = api.services.alerts.collector
-    active_alerts = await compute_notified_alerts(alerts, owner and owner.__eq__)
-    return [alert for alert in active_alerts.values() if " CRL " in alert.key]
+    """Return the alerts about CRLs as if they had been sent, which keeps them apart from an offline agent's alert."""
+    found = await api.services.alerts.collector.list_all_problems()
+    sent_keys = {problem.notification_key for problem in found.problems}
+    notified = await select_notified_alerts(found, owner and owner.__eq__, sent_keys)
+    return [alert for alert in notified.alerts.values() if " CRL " in alert.key]
 
 
 async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days_before_expiry(api, clock):
