@@ -165,6 +165,7 @@ def build_reader(viewer: Viewer) -> Reader:
         access=viewer.read_access,
         is_admin=viewer.admin,
         is_public=viewer.public,
+        team=viewer.owner if viewer.is_team_member else None,
         only_token_id=None if viewer.sees_all or viewer.is_team_member else own_token_id,
         participant=None if viewer.public else to_approval_participant(viewer),
     )
@@ -179,14 +180,18 @@ async def explain_first_outage(viewer: Viewer, visible: VisibleAlerts) -> FirstP
             break
     if outage is None:
         return None
+    return FirstPredictedOutage(visible.forecast, outage, await find_outage_cause(viewer, visible, outage))
+
+
+async def find_outage_cause(viewer: Viewer, visible: VisibleAlerts, outage: PredictedOutage) -> Alert:
+    """Return the text that explains an outage to the viewer, preferably the text of a visible alert."""
     summaries = (
         part.summary
         for alert in visible.alerts
         for part in (alert, *alert.consequences[:MAX_LISTED_CONSEQUENCES])
         if not is_about_certificates(part)
     )
-    cause = await explain_outage(current_services().alerts.collector, outage, summaries, is_admin=viewer.admin)
-    return FirstPredictedOutage(visible.forecast, outage, cause)
+    return await explain_outage(current_services().alerts.collector, outage, summaries, is_admin=viewer.admin)
 
 
 def compute_overall_severity(visible: VisibleAlerts) -> Severity:

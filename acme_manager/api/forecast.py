@@ -7,17 +7,15 @@ from datetime import UTC, datetime
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.alerts.alert import Alert
+from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.alerts import collect_visible_alerts, find_outage_cause
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.problems.active_alert import ActiveAlert
-from acme_manager.domain.problems.visibility import Reader, can_see
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, describe_route
-from acme_manager.http_server.requests.auth import require_token_or_api_key
+from acme_manager.http_server.requests.auth import require_api_key, require_token_or_api_key
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.alerts.forecasts import build_forecast, explain_outage
+from acme_manager.services.alerts.forecasts import build_forecast
 
 routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 
@@ -56,13 +54,13 @@ async def read_forecast() -> Response:
     """
     collector = current_services().alerts.collector
     caller = require_token_or_api_key()
-    reader = Reader.for_scope(caller.read_access if caller else ALL_CERTIFICATES)
-    forecast = await build_forecast(collector, await collector.report_health(reader.access))
+    viewer = Viewer.from_token(caller) if caller else Viewer.from_api_key(require_api_key())
+    forecast = await build_forecast(collector, await collector.report_health(viewer.read_access))
     body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:
-        alerts = await _describe_installation_problems(reader)
-        explanation = await explain_outage(collector, outage, alerts, is_admin=reader.is_admin)
+        overview = await collector.catalogue.build_overview(viewer.read_access)
+        explanation = await find_outage_cause(viewer, await collect_visible_alerts(viewer, overview), outage)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
             body,
@@ -75,15 +73,3 @@ async def read_forecast() -> Response:
             advice=explanation.detail,
         )
     return json_response(body)
-
-
-async def _describe_installation_problems(reader: Reader) -> list[Alert]:
-    """Return the texts of the visible problems that belong to no owner, and may explain an outage."""
-    collector = current_services().alerts.collector
-    overview = await collector.catalogue.build_overview(reader.access)
-    found, _, _ = await collector.assess(reader.access, overview)
-    return [
-        ActiveAlert(roots=[problem], reader=reader, at=overview.at).summary
-        for problem in found.problems
-        if not problem.subject.owners and can_see(reader, problem.subject)
-    ]

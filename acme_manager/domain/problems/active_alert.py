@@ -16,7 +16,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, can_see
+from acme_manager.domain.problems.visibility import Reader, can_fix, can_see
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 MAX_LISTED_CONSEQUENCES = 10
@@ -62,13 +62,10 @@ class ActiveAlert:
 
     @property
     def who_can_fix(self) -> str:
-        """A sentence about the foreign cause, with its title if the reader may see the cause; otherwise empty."""
-        if self.foreign_cause is None:
+        """A sentence for a reader who may not see the cause; empty for other readers."""
+        if self.foreign_cause is None or can_see(self.reader, self.foreign_cause.subject):
             return ""
-        if not can_see(self.reader, self.foreign_cause.subject):
-            return describe_who_can_fix(self.roots[0].code)
-        cause = ActiveAlert(roots=[self.foreign_cause], reader=self.reader, at=self.at)
-        return f"Cause: {cause.summary.title}."
+        return describe_who_can_fix(self.roots[0].code)
 
     @cached_property
     def summary(self) -> Alert:
@@ -97,7 +94,9 @@ def describe_who_can_fix(runbook_key: str) -> str:
 def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
     """Return the text of problems with one code. Each placeholder in the title lists the names of all problems."""
     first = problems[0]
-    fix = Fix(first.fix.read_only_page) if first.fix.needs_admin and not reader.is_admin else first.fix
+    fix = first.fix
+    if fix.read_only_page and not can_fix(reader, first.subject):
+        fix = Fix(fix.read_only_page)
     alert = Alert(key=first.group_key, severity=first.severity, title=first.title, detail=first.reason)
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)

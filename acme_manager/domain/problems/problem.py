@@ -19,12 +19,11 @@ ALREADY_BROKEN = -math.inf
 class Fix(msgspec.Struct, frozen=True):
     """The page on which a problem is fixed, relative to `/ui/`, and the label of the button that leads there.
 
-    With `needs_admin`, other viewers get a link to `read_only_page` instead of the button.
+    With `read_only_page`, a viewer who may not fix the problem gets a link to that page instead of the button.
     """
 
     page: str = ""
     action: str = ""
-    needs_admin: bool = False
     read_only_page: str = ""
 
 

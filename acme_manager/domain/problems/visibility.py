@@ -1,4 +1,4 @@
-"""Decides who may see the subject of a problem."""
+"""Decides who may see the subject of a problem, and who may fix the problem."""
 
 from __future__ import annotations
 
@@ -65,6 +65,7 @@ class Reader:
     - `access`: the certificates that a viewer may see. A receiver sees all certificates of its owners.
     - `is_admin`: the reader may change the installation, which an auditor may not.
     - `is_public`: an anonymous viewer.
+    - `team`: the owner that the viewer manages as a team member.
     - `only_token_id`: the only token that the viewer may know of; None for all tokens of the owners.
     - `participant`: the part in approvals of a viewer who is logged in.
     """
@@ -74,6 +75,7 @@ class Reader:
     is_receiver: bool = False
     is_admin: bool = True
     is_public: bool = False
+    team: str | None = None
     only_token_id: str | None = None
     participant: ApprovalParticipant | None = None
 
@@ -99,6 +101,11 @@ def can_see(reader: Reader, subject: Subject) -> bool:
     if reader.owner_filter is None:
         return subject.visibility is not Visibility.OWNERS_ONLY
     return any(map(reader.owner_filter, subject.owners)) and _passes_restrictions(reader, subject)
+
+
+def can_fix(reader: Reader, subject: Subject) -> bool:
+    """Return True if a reader is offered the fix for a cause. The page of the fix checks permissions itself."""
+    return reader.is_admin or subject.owner == reader.team
 
 
 def _passes_restrictions(reader: Reader, subject: Subject) -> bool:

@@ -14,7 +14,7 @@ from acme_manager.domain.alerts.silence import Silence, find_covering_silence
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import OwnerFilter, Reader
+from acme_manager.domain.problems.visibility import OwnerFilter, Reader, can_see
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.util.concurrency import CooperativeIterator
@@ -98,16 +98,26 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
     )
 
 
+def _restore_visible_cause(alert: ActiveAlert) -> ActiveAlert:
+    """Return an alert as pages show it. An owner's notification history tracks only that owner's consequences."""
+    if alert.foreign_cause is None or not can_see(alert.reader, alert.foreign_cause.subject):
+        return alert
+    first = dataclasses.replace(alert, consequences=(), foreign_cause=None)
+    return dataclasses.replace(first, roots=[alert.foreign_cause], consequences=[first, *alert.consequences])
+
+
 def _format_title(alert: ActiveAlert) -> str:
-    """Return the title, which starts with the outage of a consequence, because the cause's title doesn't change."""
+    """Return the title of a consequence's outage or else of the tracked problems, followed by a visible cause."""
     outages = (part for part in alert.consequences if part.outage_at is not None and part.outage_at <= alert.at)
-    outage = next(outages, None)
-    if outage is None:
-        return alert.summary.title
-    return outage.summary.title if alert.foreign_cause else f"{outage.summary.title}. Cause: {alert.summary.title}"
+    effect = next(outages, alert)
+    cause = _restore_visible_cause(alert)
+    if cause is effect or cause.foreign_cause:
+        return effect.summary.title
+    return f"{effect.summary.title}. Cause: {cause.summary.title}"
 
 
 def _format_text(alert: ActiveAlert) -> str:
+    alert = _restore_visible_cause(alert)
     text = alert.summary.detail
     if alert.who_can_fix not in text:
         text = f"{text}\n\n{alert.who_can_fix}".strip()

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.health import HealthReason
+from acme_manager.domain.health.health import Health, HealthReason
 from acme_manager.domain.health.reasons import ReasonCode, RenewalObstacle, iter_obstacle_reasons
 from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Problem
@@ -29,15 +29,15 @@ from acme_manager.services.alerts.renewal_blockers import (
     RenewalBlockers,
     is_ca_expiry,
 )
-from acme_manager.services.alerts.system import (
-    DNS_CREDENTIALS_ALERT_PREFIX,
-    SystemAlertContext,
-)
+from acme_manager.services.alerts.system import SystemAlertContext
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.transitions import compute_coarse_version
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import ObservableTable
+
+# The runbook entry of a hidden obstacle. Also replaces the obstacle's key, which may contain an object's name.
+_HIDDEN_KEY = "renewal blocked"
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -140,9 +140,6 @@ def describe_obstacle(key: str) -> Alert:
     """Return the description of an obstacle whose alert has not begun, or is not visible."""
     if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
         return build_runbook_alert(key, key, key.removeprefix(EXPIRY_ALERT_PREFIX), severity=Severity.GOOD)
-    if key.startswith(DNS_CREDENTIALS_ALERT_PREFIX):
-        name = key.removeprefix(DNS_CREDENTIALS_ALERT_PREFIX)
-        return build_runbook_alert(key, "failed DNS credentials", name)
     if key.startswith(TOKEN_ALERT_PREFIX):
         title = "A token that downloads the certificate will expire"
         detail = "Rotate the token before it expires."
@@ -154,4 +151,13 @@ def describe_obstacle(key: str) -> Alert:
         return Alert(key=key, severity=Severity.WARN, title=title, detail=detail, page="issuers")
     title = "This server can't renew the certificate at the moment"
     detail = "See the alerts on the Overview page."
-    return Alert(key=key, severity=Severity.WARN, title=title, detail=detail)
+    return Alert(key=_HIDDEN_KEY, severity=Severity.WARN, title=title, detail=detail, runbook_key=_HIDDEN_KEY)
+
+
+def redact_obstacle_keys(health: Health) -> Health:
+    """Return health for an owner's JSON, without the keys of hidden obstacles."""
+    reasons = tuple(
+        replace(reason, alert_key=_HIDDEN_KEY) if reason.runbook_key == _HIDDEN_KEY else reason
+        for reason in health.reasons
+    )
+    return replace(health, reasons=reasons)

@@ -220,7 +220,7 @@ def _build_credentials_fix(context: SystemAlertContext, name: str) -> Fix:
     if not context.settings.config.dns_credentials[name].is_stored:
         return Fix("dns")
     form = build_page_url("dns-credentials-edit", edited=name)
-    return Fix(form, "Edit DNS credentials", needs_admin=True, read_only_page="dns")
+    return Fix(form, "Edit DNS credentials", read_only_page="dns")
 
 
 def _describe_failover(context: SystemAlertContext, issuer: str) -> str:
@@ -386,7 +386,6 @@ def find_moved_renewal_windows(context: SystemAlertContext) -> Iterator[Problem]
                 fix=Fix(
                     build_page_url("operation-new", kind="replace", ari="on", issuers=name),
                     "Replace now",
-                    needs_admin=True,
                     read_only_page="issuers",
                 ),
             )

@@ -10,13 +10,12 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
 from acme_manager.domain.problems.active_alert import ActiveAlert, describe_who_can_fix
-from acme_manager.domain.problems.visibility import can_see
+from acme_manager.domain.problems.visibility import Subject, can_fix, can_see
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.certificate_cause import find_renewal_cause
 from acme_manager.services.catalogue.views import CatalogueEntry
-from acme_manager.web.overview.alerts import AlertAction, build_page_action
-from acme_manager.web.setup.credentials_links import find_credentials_fix, has_working_credentials
+from acme_manager.web.overview.alerts import AlertAction, build_page_action, find_credentials_action
 
 
 class RenewalCause(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,30 +33,22 @@ async def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry) -> Renew
     services = current_services()
     now = services.clock.now()
     root = await find_renewal_cause(services.alerts.collector, entry, now)
-    if root is None:
-        return _find_credentials_cause(viewer, entry)
-    explains_condition = select_main_reason(entry.health).code != ReasonCode.RENEWAL_BLOCKED
     reader = build_reader(viewer)
+    if root is None:
+        action = find_credentials_action(viewer, entry.certificate, entry.condition)
+        if action is None:
+            return None
+        return RenewalCause(fix=action if can_fix(reader, Subject()) else None)
+    explains_condition = select_main_reason(entry.health).code != ReasonCode.RENEWAL_BLOCKED
     if not can_see(reader, root.subject):
         sentence = describe_who_can_fix(entry.condition.runbook_key)
         return RenewalCause(alert_key=root.key, explains_condition=explains_condition, sentence=sentence)
     alert = ActiveAlert(roots=[root], reader=reader, at=now).summary
-    may_fix = viewer.admin or (bool(alert.owner) and viewer.can_manage_tokens(alert.owner))
     is_repeated = root.code == "failed DNS credentials"
     return RenewalCause(
         replaced_sentence=format_as_sentence(get_runbook_entry("credentials").title) if is_repeated else "",
         alert_key=root.key,
         explains_condition=explains_condition,
         sentence=format_as_sentence(alert.title),
-        fix=build_page_action(alert) if may_fix and alert.page else None,
+        fix=build_page_action(alert) if can_fix(reader, root.subject) and alert.page else None,
     )
-
-
-def _find_credentials_cause(viewer: Viewer, entry: CatalogueEntry) -> RenewalCause | None:
-    """Return a cause for DNS credentials that are missing or rejected, but have no alert of their own."""
-    link = find_credentials_fix(viewer, entry.certificate, entry.condition)
-    if link is not None:
-        return RenewalCause(fix=AlertAction(link.text, link.url))
-    if entry.condition.cause == "credentials" and not has_working_credentials(entry.certificate):
-        return RenewalCause(fix=AlertAction("Check DNS credentials", "dns") if viewer.admin else None)
-    return None

@@ -35,13 +35,13 @@ from acme_manager.domain.alerts.explanation import AlertExplanation, explain_ale
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import Silence
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     build_certificate_query_params,
     build_page_url,
 )
-from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.times import parse_timestamp
@@ -180,6 +180,18 @@ def build_page_action(alert: Alert) -> AlertAction:
     return AlertAction(alert.action or link_text, alert.page)
 
 
+def find_credentials_action(
+    viewer: Viewer, certificate: Certificate, condition: CertificateCondition
+) -> AlertAction | None:
+    """Return the link for DNS credentials that are missing or rejected, but have no alert of their own."""
+    link = find_credentials_fix(viewer, certificate, condition)
+    if link is not None:
+        return AlertAction(link.text, link.url)
+    if condition.cause == "credentials" and not has_working_credentials(certificate):
+        return AlertAction("Check DNS credentials", "dns")
+    return None
+
+
 def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     actions = []
     deleted_id = find_certificate_to_restore(viewer, alert)
@@ -208,16 +220,14 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, summary: Al
         actions = list(_list_group_actions(viewer, group, link))
     remedy = group.condition.remedy
     explanation = explain_condition(group.condition, is_admin=viewer.admin)
-    credentials_fix = find_credentials_fix(viewer, group.first.about, group.condition)
+    credentials_action = find_credentials_action(viewer, group.first.about, group.condition)
     # Until the issuer or the credentials work again, a retry fails.
     if needs_another_issuer(group.condition, group.issuer):
         actions.insert(0, AlertAction("View issuers", "issuers"))
-    elif credentials_fix is not None:
-        actions.insert(0, AlertAction(credentials_fix.text, credentials_fix.url))
-    elif group.condition.cause == "credentials" and has_working_credentials(group.first.about):
-        explanation = replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
+    elif credentials_action is not None:
+        actions.insert(0, credentials_action)
     elif group.condition.cause == "credentials":
-        actions.insert(0, AlertAction("Check DNS credentials", "dns"))
+        explanation = replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
     elif remedy is ConditionRemedy.DNS:
         actions.append(AlertAction("View DNS providers", "dns"))
     elif remedy is ConditionRemedy.ISSUER:

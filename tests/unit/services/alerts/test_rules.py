@@ -67,6 +67,20 @@ async def test_failure_and_expiry_do_not_resolve_a_blocked_renewal(monkeypatch):
             assert len(await site.call("GET", "alerts", "alice")) == 1
 
 
+async def test_owner_does_not_learn_the_name_of_failed_dns_credentials(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        await send(site.api, "PUT /dns/credentials/secret-name", 201, DNS | {"zones": ["bad.test"]})
+        credentials = site.api.services.settings.config.dns_credentials["secret-name"]
+        site.api.services.issuer_settings.dns_status.record_test(credentials, "bad.test", "BADSIG")
+        publish_certificate(site, "alice", "a.bad.test", 45, dns_challenge="auto")
+        for path in ("health", "certificates", "forecast", "alerts"):
+            response = str(await site.call("GET", path, "alice"))
+            assert "secret-name" not in response
+            assert "A problem of the server will make the next renewal fail" in response
+        for path in ("forecast", "alerts"):
+            assert "secret-name" in str(await site.call("GET", path))
+
+
 async def test_problem_of_an_unmanaged_object_reaches_health_and_the_forecast(monkeypatch):
     found = add_rule(monkeypatch, Effect.UNMANAGED_HEALTH)
     async with open_site(monkeypatch) as site:
@@ -103,7 +117,10 @@ async def test_owner_is_notified_with_the_cause_that_the_page_shows(monkeypatch)
         publish_certificate(site, "alice", "a.test", -1, "ca_unavailable")
         (alert,) = await site.call("GET", "alerts", "alice")
         assert await list_notifications(site) == [(ADMINISTRATORS, "problem"), ("alice", "problem")]
-        assert f"\n\nCause: {alert['title']}." in dict(site.sent)["alice"].text
+        message = dict(site.sent)["alice"]
+        assert message.title == dict(site.sent)[ADMINISTRATORS].title == f"Expired: a.test. Cause: {alert['title']}"
+        assert alert["detail"] in message.text
+        assert f"{alert['remedy']}\n\nConsequences:\n- Expired: a.test" in message.text
 
 
 async def test_mass_failure_hides_no_other_failure_and_its_entries_are_reused(monkeypatch):

@@ -75,6 +75,21 @@ async def test_main_button_fixes_the_cause_if_the_viewer_may(tmp_path):
         assert await list_main_buttons(scene) == ["Edit DNS credentials"]
 
 
+async def test_pages_name_the_blocking_credentials_only_to_viewers_of_their_alert(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        await break_dns_credentials(scene)
+        assert "DNS credentials shop" in (await read_page(scene, PAGE)).text
+        for address in (PAGE, "", "certificates", "health", "find?q=store"):
+            text = (await read_page(scene, address, Principal.MEMBER)).text
+            assert "Renewal blocked" in text
+            assert "DNS credentials shop" not in text
+            headers = await scene.credentials(Principal.MEMBER, "/ui/") | {"Accept": "application/json"}
+            client = scene.acme_test_server.http.app.test_client(use_cookies=False)
+            document = str(await (await client.get(f"/ui/{address}", headers=headers)).get_json())
+            assert DOMAIN in document
+            assert "DNS credentials shop" not in document, address
+
+
 async def test_interfaces_show_one_status_and_the_cause_with_its_consequence(tmp_path):
     async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
         await break_dns_credentials(scene)
