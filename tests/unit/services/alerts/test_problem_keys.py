@@ -41,6 +41,7 @@ RELEASED_KEYS = {
     "plain callers",
     "plain http",
     "question …",
+    "renewal blocked",
     "restart",
     "restore review",
     "restored",
