@@ -58,6 +58,7 @@ from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.impact.wiring import build_impact_analyzer
 from acme_manager.services.imports.wiring import ImportServices, build_import_services
+from acme_manager.services.installation_size import InstallationSize
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.wiring import build_issuer_settings_service
@@ -131,6 +132,7 @@ class Services:
     metadata_changes: BulkMetadataChanges
     cleanup: StorageCleanup
     dismissed_checklist_steps: DismissedChecklistSteps
+    installation_size: InstallationSize
     preflight: PreflightChecker
     renewal_previewer: RenewalPreviewer
     private_cas: PrivateCaService
@@ -385,6 +387,7 @@ def make_services(
         ),
         cleanup=build_storage_cleanup(deps, revocations.revoker, impact, audit),
         dismissed_checklist_steps=DismissedChecklistSteps(deps),
+        installation_size=InstallationSize(deps),
         preflight=preflight,
         renewal_previewer=RenewalPreviewer(
             certificates=lifecycle.actions, acceptance=issuing.acceptance, analyzer=impact, preflight=preflight
@@ -411,4 +414,5 @@ def make_services(
         registry=context.registry,
         instance_id=deps.ring.name,
     )
+    deps.tasks.on_leader.add_loops(services.installation_size.record_forever)
     return NodeParts(services=services, leader=leader)

@@ -98,6 +98,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 28 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
 | 28 | the storage identity counts and announces restores; older leaders would drop both fields |
 | 29 | the notification history has the `rank` and the `cause` of each alert; older leaders would drop both fields |
+| 29 | the size class for the web UI's layout is stored; older leaders would not persist the entry |
 | 29 | silences have `includes_consequences`; older leaders would drop the field |
 """
 
@@ -167,6 +168,7 @@ AUDIT_SUBJECTS = 28
 STORAGE_GENERATIONS = 28
 TOKEN_INSTALLS = 28
 CALLERS_PER_PROGRAM = 28
+INSTALLATION_SIZE = 29
 ALERT_LEVELS = 29
 NEWEST = 29
 

@@ -1,0 +1,58 @@
+"""Which features the installation uses. Pages leave out the other features, or fold them away."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import cast
+
+import msgspec
+from quart import g
+
+from acme_manager.actions.access.permissions import Viewer
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.errors import Unavailable
+from acme_manager.http_server.requests.request import current_services
+
+
+class FeaturesInUse(msgspec.Struct, frozen=True, kw_only=True):
+    """The value of `uses` in templates and macros. The value decides the layout, and never a permission."""
+
+    owners: bool = True
+    approvals: bool = True
+    offboarding: bool = True
+    labels: bool = True
+    many_certificates: bool = True
+    bulk_operations: bool = True
+    cluster: bool = True
+
+
+def get_features_in_use() -> FeaturesInUse:
+    """Return the features that the pages of this request's viewer show. While the node is starting, return all."""
+    if "features" not in g and "viewer" in g:
+        with suppress(Unavailable):
+            g.features = _detect_features(g.viewer)
+    return cast("FeaturesInUse", g.get("features", FeaturesInUse()))
+
+
+def _detect_features(viewer: Viewer) -> FeaturesInUse:
+    services = current_services()
+    is_cluster = len(services.cluster.describe_members()) > 1 or len(_list_voters()) > 1
+    if not viewer.sees_all:  # the layout must reveal nothing about other owners
+        return FeaturesInUse(owners=viewer.owner != "default" or bool(viewer.other_owners), cluster=is_cluster)
+    access = services.access
+    config = services.settings.config
+    size = services.installation_size
+    return FeaturesInUse(
+        owners=bool(access.teams.list_teams()) or len(access.owners.list_owners() - {SERVER_OWNER}) > 1,
+        approvals=access.approvals.is_in_use() or bool(config.acme_server.approval),
+        offboarding=bool(config.ui.oidc or access.offboarding.users.list_offboarded()),
+        labels=size.has_labels(),
+        many_certificates=size.is_large,
+        bulk_operations=size.is_large or bool(services.operations.list_operations()),
+        cluster=is_cluster,
+    )
+
+
+def _list_voters() -> list[str]:
+    """Return the voters, which include the nodes that are down."""
+    return list(current_services().cluster.get_statistics().get("voters") or ())
