@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
+from acme_manager.actions.access.owners import check_new_owner, require_default_owner
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.audit.subjects import build_owned_subject
@@ -185,17 +185,10 @@ def _find_endpoint_to_change(viewer: Viewer, scope: Scope, endpoint_id: str) -> 
 
 def _resolve_owner(viewer: Viewer, requested_owner: str) -> str:
     viewer.require_login()
-    owner = requested_owner or viewer.owner
-    if not owner:
-        raise InvalidRequest("missing 'owner': name the team or owner that gets the endpoint's alerts", "owner")
+    owner = requested_owner or viewer.owner or require_default_owner()
     if not viewer.can_see_owner(owner):
         raise NotFound(f"the owner does not exist, or is not yours: add the endpoint for '{viewer.owner}'")
-    owners = current_services().access.owners
-    if owner not in owners.list_owners():
-        validation_error = describe_invalid_owner_name(owner)
-        if validation_error:
-            raise InvalidRequest(f"'owner' {validation_error}", "owner")
-        owners.check_new_owner_name(owner, "owner")
+    check_new_owner(owner)
     return owner
 
 

@@ -47,6 +47,8 @@ class IdentityResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `role`: `auditor` for a read-only admin API key, and `owner` for a token.
     - `name`: the purpose of the token or API key.
+    - `default_owner`: the owner for requests that name none: a token's owner, the only owner, or `default` if there is
+      no owner yet. Empty for an API key if there are several owners, or while the server starts.
     - `domains`, `issuers`: the patterns that restrict a token.
     - `expires_at`: when the token expires (RFC 3339); null if it never does, and for an API key.
     """
@@ -55,6 +57,7 @@ class IdentityResponse(msgspec.Struct, frozen=True, kw_only=True):
     role: Literal["administrator", "auditor", "owner"]
     name: str
     owner: str
+    default_owner: str
     token_id: str
     scopes: list[Scope]
     domains: list[str]
@@ -178,6 +181,7 @@ async def show_identity() -> Response:
         role=_get_role(viewer),
         name=viewer.purpose,
         owner=viewer.owner,
+        default_owner=viewer.owner or current_services().access.owners.find_default_owner(),
         token_id=token.id if token else "",
         scopes=list(token.scope) if token else [scope for scope in Scope if viewer.has_scope(scope)],
         domains=list(token.domains) if token else [],

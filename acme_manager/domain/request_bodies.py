@@ -81,7 +81,7 @@ class ReplaceKeyParams(RenewParams):
     """The body of POST `/api/v1/certificate/replace-key`: a certificate by `name`, or by `issuer` and `domain`.
 
     `reason` is the revocation reason of the old certificate, by RFC 5280 number or name. With the admin API key,
-    `owner` is required, and `end_tokens` can list the IDs of tokens to revoke first, so that they can't read the new
+    `owner` can be set, and `end_tokens` can list the IDs of tokens to revoke first, so that they can't read the new
     key.
     """
 
@@ -110,7 +110,7 @@ class TokenParams:
     """The body of POST and PUT `/api/v1/token`: the settings of an API token.
 
     - `id`: with PUT, the token to change.
-    - `username`: the owner of all certificates that are created with the token.
+    - `username`: the owner of all certificates that are created with the token. Required with several owners.
     - `token_name`: an optional name that is unique among the owner's tokens: up to 63 of `a-z`, `0-9`, `.`, `_` and
       `-`. A second token with the name is refused with 409.
     - `scope`: any of `create`, `read`, `update`, `delete` and `report`.

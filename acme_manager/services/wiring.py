@@ -19,6 +19,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.access.host_access import HostAccessInspector
+from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.wiring import AccessServices, build_access_services
 from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.activity.wiring import ActivityServices, make_activity_services
@@ -243,7 +244,10 @@ def make_services(
     async def analyze_revocations(tokens: Sequence[Token]) -> Sequence[Impact]:
         return await impact.analyze_tokens(tokens, ImpactAction.REVOKE)  # `impact` needs the access services
 
-    access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked, analyze_revocations)
+    owners = OwnerDirectory(deps.state, context.settings, endpoints.endpoints)
+    access = build_access_services(
+        deps, owners, audit, activity, acme_clients, revocations.unrevoked, analyze_revocations
+    )
     version_checker = VersionChecker(
         deps=deps,
         revoked=revocations.versions.revoked,

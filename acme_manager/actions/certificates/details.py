@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from quart import Response
 
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.certificates import build_fingerprint_fields
 from acme_manager.domain.certificates.certificate import (
@@ -184,16 +183,6 @@ async def download_as_pkcs12(viewer: Viewer, certificate_id: CertificateId, pass
     stored = await fetch_certificate_with_private_key(viewer, certificate_id)
     content = export_stored_certificate_as_pkcs12(stored, password, legacy=legacy)
     return make_certificate_download(stored, content, ".p12", "application/x-pkcs12")
-
-
-def check_owner_of_new_certificate(owner: str) -> None:
-    """Raise InvalidRequest if an owner does not exist yet, and its name is invalid or resembles another owner's."""
-    owners = current_services().access.owners
-    if owner not in owners.list_owners():
-        validation_error = describe_invalid_owner_name(owner)
-        if validation_error:
-            raise InvalidRequest(f"'owner' {validation_error}", "owner")
-    owners.check_new_owner_name(owner, "owner")
 
 
 def get_last_requested_settings(certificate_id: CertificateId) -> Certificate:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from acme_manager.actions.access.owners import check_new_owner
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.certificates.details import check_owner_of_new_certificate
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.imports.requests import CsrParams, ImportedCertificateParams, ImportOptions
 from acme_manager.errors import MissingScope
@@ -31,7 +31,7 @@ def _authorize(viewer: Viewer, owner: str, params: ImportedCertificateParams) ->
     require_import_scope(viewer, owner)
     request.owner = owner
     if viewer.admin:
-        check_owner_of_new_certificate(owner)
+        check_new_owner(owner)
     return viewer.get_acting_token(owner)
 
 

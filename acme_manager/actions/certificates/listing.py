@@ -117,7 +117,7 @@ LegacyCertificateListResponse = list[CertificateWithEffectiveChallenges]
 
 NameParameter = Annotated[str, Meta(description="The certificate's `name`, if it was requested with a name")]
 OwnerParameter = Annotated[
-    str, Meta(description="The certificate's owner, for the admin API key; a token always acts for its own owner")
+    str, Meta(description="The certificate's owner. Only the admin API key needs it, if there are several owners")
 ]
 
 

@@ -7,10 +7,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, NamedTuple
 
+import attrs
 import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.owners import require_default_owner
 from acme_manager.actions.access.token_schemas import (
     TokenResponse,
     TokenResponseFields,
@@ -162,8 +164,11 @@ async def create_token() -> Response:
     `token` in the response is the value to send in the header `Authorization: Bearer …`. Save it now: it can't be
     retrieved again.
     """
+    params = await read_json_body(TokenParams)
+    if "username" not in await read_sent_field_names():  # an empty value may be a script's unset variable
+        params = attrs.evolve(params, username=params.username or require_default_owner("username"))
     token, bearer = await current_services().access.tokens.create_token(
-        await read_json_body(TokenParams), origin=current_request().administrator_origin
+        params, origin=current_request().administrator_origin
     )
     audit_token_change(token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer), 201), token)

@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.owners import require_default_owner
 from acme_manager.actions.access.permissions import authenticate_api_caller
 from acme_manager.actions.certificates.key_compromise import (
     determine_who_generates_key,
@@ -126,11 +127,7 @@ async def replace_key() -> Response:
     query_owner = parse_optional_owner(authenticate_api_caller()) if parse_query(OwnerQuery).owner else ""
     if query_owner and params.owner not in {"", query_owner}:
         raise InvalidRequest("the query string and the body name different owners: remove one 'owner'", "owner")
-    owner = caller.username if caller else params.owner or query_owner
-    if not owner:
-        raise InvalidRequest(
-            "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
-        )
+    owner = caller.username if caller else params.owner or query_owner or require_default_owner()
     id = params.to_certificate_id(owner)
     current_request().set_audit_subject(id)
     if caller is not None:
@@ -172,10 +169,11 @@ async def lock_out_host() -> Response:
     """
     params = await read_json_body(LockOutParams, strict=True)
     request = current_request()
-    request.set_audit_subject(build_owned_subject(ObjectKind.HOST, params.owner, params.host))
+    owner = params.owner or require_default_owner()
+    request.set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, params.host))
     reason = parse_permanent_revocation_reason(params.reason)
     await wait_for_lock_out_data()
-    plan = await current_services().host_access.plan_lock_out(params.owner, params.host)
+    plan = await current_services().host_access.plan_lock_out(owner, params.host)
     if params.preview:
         request.audit_action = None
         impact = await current_services().impact.analyze_lock_out(plan)

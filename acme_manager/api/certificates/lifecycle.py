@@ -13,12 +13,12 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.owners import check_new_owner
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.actions.certificates.cancellation import cancel_running_order
 from acme_manager.actions.certificates.deleted import restore_deleted_certificate
 from acme_manager.actions.certificates.details import (
     can_download_private_key,
-    check_owner_of_new_certificate,
     confirm_private_key_access,
 )
 from acme_manager.actions.certificates.listing import (
@@ -130,7 +130,7 @@ async def create_certificate() -> Response:
         current_services().certificates.actions.reject_revoked_key(params.csr)
     purpose = parse_queue_purpose()
     if viewer.admin:
-        check_owner_of_new_certificate(caller.username)
+        check_new_owner(caller.username)
     try:
         stored = await current_services().certificates.actions.request(caller, params)
     except CsrStillPending:

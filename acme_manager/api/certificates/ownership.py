@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from acme_manager.actions.access.owners import require_default_owner
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.listing import CertificateLookupQuery, OwnerParameter
 from acme_manager.domain.access.session import describe_invalid_owner_name
@@ -40,14 +41,8 @@ def parse_optional_owner(viewer: Viewer) -> str:
 
 
 def parse_owner(viewer: Viewer) -> str:
-    """Return the owner that a request is about. Raises InvalidRequest if the API key names none, and AccessDenied."""
-    owner = parse_optional_owner(viewer)
-    if not owner:
-        raise InvalidRequest(
-            "missing 'owner': with the admin API key, add the query parameter 'owner' with the certificate's owner",
-            "owner",
-        )
-    return owner
+    """Return the owner that a request is about. Raises AccessDenied, and as `require_default_owner` does."""
+    return parse_optional_owner(viewer) or require_default_owner()
 
 
 def authorize_and_set_request_owner(viewer: Viewer, scope: Scope) -> str:

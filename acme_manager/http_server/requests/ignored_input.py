@@ -69,13 +69,23 @@ def _get_write_description(request: ApiRequest) -> describe_route | None:
     return get_route_description(current_app.view_functions.get(request.endpoint or ""))
 
 
+def list_ignored_query_parameters(request: ApiRequest) -> list[str]:
+    """Return the query parameters that the route of an API write doesn't know."""
+    description = _get_write_description(request)
+    if description is None:
+        return []
+    path_parameters = request.view_args or {}  # the CLI repeats parts of the path, such as `issuer`, in the query
+    return [
+        name
+        for name, values in request.args.lists()
+        if name not in description.query_parameter_names and set(values) != {path_parameters.get(name)}
+    ]
+
+
 def _reject_ignored_query_parameters(request: ApiRequest, description: describe_route) -> None:
-    path_parameters = request.view_args or {}
+    ignored_names = set(list_ignored_query_parameters(request))
     for name, values in request.args.lists():
-        # The CLI repeats parts of the path, such as `issuer`, in the query string.
-        repeats_path_parameter = all(value == path_parameters.get(name) for value in values)
-        is_ignored = name not in description.query_parameter_names and not repeats_path_parameter
-        if is_ignored and (description.preview or _PREVIEW_NAME.fullmatch(name)):
+        if name in ignored_names and (description.preview or _PREVIEW_NAME.fullmatch(name)):
             body_hint = ". Other options are fields of the JSON body" if description.body else ""
             raise InvalidRequest(
                 f"nothing was changed, because this route has no query parameter '{name[:_MAX_QUOTED_CHARACTERS]}'. "

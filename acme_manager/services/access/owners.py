@@ -1,4 +1,4 @@
-"""Lists the owners of certificates and tokens, and detects owner names that could be confused."""
+"""Lists the owners of an installation, chooses the default owner, and detects owner names that could be confused."""
 
 from __future__ import annotations
 
@@ -7,15 +7,19 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.certificates.certificate import DEFAULT_OWNER, SERVER_OWNER
 from acme_manager.domain.certificates.confusables import (
     find_confusable_name,
     group_confusable_names,
     normalize_confusable_name,
 )
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.tables import ObservableTable
+
+_MAX_OWNERS_IN_MESSAGE = 10
 
 
 @attrs.define(eq=False, repr=False)
@@ -24,12 +28,13 @@ class OwnerDirectory:
 
     state: ClusterState
     settings: Settings
+    endpoints: ObservableTable[MonitoredEndpoint] = attrs.field(factory=ObservableTable)
     _cached_owners: frozenset[str] = attrs.field(default=frozenset(), init=False)
     _cached_version: object = attrs.field(default=None, init=False)
 
     def list_owners(self) -> frozenset[str]:
-        """Return the owners of all certificates, teams, `ui.oidc` entries and tokens."""
-        tables = (self.state.certificates, self.state.tokens, self.state.teams)
+        """Return the owners of all certificates, endpoints, teams, `ui.oidc` entries and tokens."""
+        tables = (self.state.certificates, self.state.tokens, self.state.teams, self.endpoints)
         version = ([table.change_count for table in tables], self.settings.config.ui.oidc)
         if version != self._cached_version:
             owners = self._collect_owners(excluded_token_id="")
@@ -42,7 +47,31 @@ class OwnerDirectory:
         oidc = self.settings.config.ui.oidc
         configured = (entry.owner for entry in oidc.owners) if oidc else ()
         tokens = self.state.token_index.list_owners(excluded_token_id)
-        return self.state.certificates.owners().union(configured, tokens, self.state.teams.keys())
+        return self.state.certificates.owners().union(
+            configured, tokens, self.state.teams.keys(), self.endpoints.owners()
+        )
+
+    def find_default_owner(self) -> str:
+        """Return the only owner, or `default` if there is no owner yet. The server's own certificates don't count.
+
+        The result is empty if there are several owners, or if this node has not loaded all owners yet.
+        """
+        owners = self.list_owners()
+        if len(owners) - (SERVER_OWNER in owners) > 1 or not self.state.loaded.is_set():
+            return ""
+        return next(iter(owners - {SERVER_OWNER}), DEFAULT_OWNER)
+
+    def require_default_owner(self, field: str) -> str:
+        """Return the default owner. Raises StillStarting, and InvalidRequest for `field` with several owners."""
+        self.state.require_loaded()
+        owner = self.find_default_owner()
+        if owner:
+            return owner
+        owners = sorted(self.list_owners() - {SERVER_OWNER})
+        listed = ", ".join(owners[:_MAX_OWNERS_IN_MESSAGE])
+        if len(owners) > _MAX_OWNERS_IN_MESSAGE:
+            listed += f" and {len(owners) - _MAX_OWNERS_IN_MESSAGE:,} more"
+        raise InvalidRequest(f"missing '{field}': there are several owners, so specify one of {listed}", field)
 
     def resolve_owner_name(self, text: str) -> str:
         """Return the owner that a user typed or selected. Surrounding spaces are kept only if that owner exists."""

@@ -61,6 +61,7 @@ class AccessServices:
 
 def build_access_services(
     deps: NodeDeps,
+    owners: OwnerDirectory,
     audit: AuditLog,
     activity: ActivityServices,
     acme_clients: AcmeClientAdministration,
@@ -73,9 +74,7 @@ def build_access_services(
     ring = deps.ring
     state = deps.state
     tasks = deps.tasks
-    settings = context.settings
     clock = context.clock
-    owners = OwnerDirectory(state, settings)
     teams = TeamStore(deps, owners)
     users = OffboardedUsers(deps)
     tokens = Tokens(deps, owners, users)

@@ -12,12 +12,12 @@ from typing import Any
 import attrs
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.owners import check_new_owner
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.actions.certificates.cancellation import cancel_running_order
 from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
-    check_owner_of_new_certificate,
     find_visible_certificate,
 )
 from acme_manager.domain.access.token import Scope
@@ -116,7 +116,7 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     """Start issuing the certificate, and go to its page, which shows the progress."""
     form = _apply_default_name(apply_purpose(form))
     owner = _authorize_requested_owner(viewer, form)
-    check_owner_of_new_certificate(owner)
+    check_new_owner(owner)
     if needs_dns_challenge(form):
         form = await preselect_dns_challenge(viewer, form, await _get_request_form_choices(viewer, form))
     caller = viewer.get_acting_token(owner)
