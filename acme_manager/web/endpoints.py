@@ -30,6 +30,7 @@ from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.tls_probe.starttls import STARTTLS_PROTOCOLS
 from acme_manager.util.paging import select_keyed_page, sort_with_keys
+from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.rendering.forms import Form, form_page
 from acme_manager.web.rendering.page import redirect_to, render_page, wait_for_replication
@@ -110,7 +111,7 @@ async def show_endpoint_form(viewer: Viewer, form: Form, error: BaseException | 
         form=form,
         endpoint=endpoint,
         protocols=_PROTOCOL_OPTIONS,
-        owners=sorted(current_services().access.owners.list_owners()) if viewer.admin else (),
+        owners=get_owner_choices(viewer),
     )
 
 
@@ -118,7 +119,7 @@ async def show_endpoint_form(viewer: Viewer, form: Form, error: BaseException | 
 async def submit_save_endpoint(viewer: Viewer, form: Form) -> Response:
     """Add an endpoint, or replace its settings."""
     params = EndpointParams(
-        owner=current_services().access.owners.resolve_owner_name(form.sent.get("owner", "")),
+        owner=parse_form_owner(viewer, form),
         address=form["address"],
         starttls=form["starttls"],
         server_name=form["server_name"],

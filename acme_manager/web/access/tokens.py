@@ -48,6 +48,7 @@ from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, g
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
+from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.access.token_coverage import (
     MAX_CHOSEN_CERTIFICATES,
     TokenCoverage,
@@ -82,7 +83,7 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
             chosen=_parse_chosen_certificates(form),
         )
     if certificate is None:
-        params = TokenParams(username=viewer.owner, scope=(Scope.READ,))
+        params = TokenParams(username=_parse_token_form(viewer, form).username, scope=(Scope.READ,))
         return await _render_token_form(
             viewer, current_services().access.tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
         )
@@ -345,9 +346,7 @@ def _enforce_team_token_rules(viewer: Viewer, params: TokenParams) -> TokenParam
 def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
     return TokenParams(
         id=form["id"],
-        username=current_services().access.owners.resolve_owner_name(form.sent.get("username", ""))
-        if viewer.admin
-        else viewer.owner,
+        username=parse_form_owner(viewer, form, "username") if viewer.admin else viewer.owner,
         token_name=form["token_name"],
         purpose=form["purpose"],
         scope=form.get_values("scope"),
@@ -404,7 +403,7 @@ async def _render_token_form(
         restricted_issuers=sorted(
             name for name, issuer in current_services().settings.issuers.items() if issuer.restricted
         ),
-        owners=sorted(current_services().access.owners.list_owners()) if viewer.admin else (),
+        owners=get_owner_choices(viewer),
         failure=error,
     )
 

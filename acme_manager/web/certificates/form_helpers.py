@@ -24,6 +24,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     ADDITIONAL_FIELDS,
     REQUEST_FIELDS,
+    SERVER_OWNER,
     Certificate,
     CertificateId,
     CertificateParams,
@@ -211,12 +212,14 @@ def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases
     }
 
 
-def _check_new_owner_name(owner: str, existing_owners: Collection[str]) -> PreflightResult:
+def _check_new_owner_name(owner: str, existing_owners: Collection[str]) -> PreflightResult | None:
     if not owner:
         return PreflightResult(check="owner", ok=False, detail="enter the user or team that owns the certificate")
     validation_error = describe_invalid_owner_name(owner)
     if validation_error:
         return PreflightResult(check="owner", ok=False, detail=f"'{owner}' {validation_error}")
+    if not set(existing_owners) - {SERVER_OWNER}:
+        return None
     suggestion = suggest_typo_correction(owner, existing_owners)
     advice = f"did you mean '{suggestion}'?" if suggestion else "check the spelling"
     return PreflightResult(check="owner", ok=None, detail=f"'{owner}' is a new owner: {advice}")
@@ -242,8 +245,9 @@ async def run_form_preflight(
     results = await current_services().preflight.check_request(viewer.get_acting_token(owner), params)
     if viewer.admin:
         existing_owners = current_services().access.owners.list_owners()
-        if owner not in existing_owners:
-            results.append(_check_new_owner_name(owner, existing_owners))
+        owner_result = None if owner in existing_owners else _check_new_owner_name(owner, existing_owners)
+        if owner_result is not None:
+            results.append(owner_result)
     results = [replace(result, detail=simplify_validation_message(result.detail)) for result in results]
     return sorted(
         filter(_is_worth_showing, results), key=lambda result: (result.ok is not False, result.ok is not None)

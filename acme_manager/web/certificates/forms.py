@@ -20,6 +20,7 @@ from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     find_visible_certificate,
 )
+from acme_manager.config.model import AUTO
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -50,6 +51,7 @@ from acme_manager.services.preflight.validation import preparse_large_san_and_cs
 from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.access.approvals import parse_approval_purpose, queue_for_approval
+from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.certificates.defaults import (
     IssuersByPurpose,
     apply_purpose,
@@ -107,7 +109,7 @@ async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseE
         choices,
         error,
         field_aliases=_CLIENT_FIELD_ALIASES if form["usage"] == CertificatePurpose.CLIENT else _REQUEST_FIELD_ALIASES,
-        **_build_request_form_context(form, choices, issuers),
+        **_build_request_form_context(viewer, form, choices, issuers),
     )
 
 
@@ -177,13 +179,13 @@ async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response
     if needs_dns_challenge(requested):
         requested = await preselect_dns_challenge(viewer, requested, choices)
     results = await run_form_preflight(viewer, requested, owner)
-    if requested["challenge"] and not form["challenge"]:
+    if requested["challenge"] not in {"", f"dns:{AUTO}"} and not form["challenge"]:
         provider = requested["challenge"].removeprefix("dns:")
         detail = f"a wildcard needs DNS-01, so the DNS provider '{provider}' is used"
         results.append(PreflightResult(check="challenge", ok=None, detail=detail))
     duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, requested))
     overlapping = [] if duplicate else await find_certificates_covering_form_names(viewer, requested)
-    context = _build_request_form_context(preselect_purpose(form, issuers), choices, issuers)
+    context = _build_request_form_context(viewer, preselect_purpose(form, issuers), choices, issuers)
     context |= {"preflight_results": results, "duplicate": duplicate, "overlapping": overlapping}
     return await render_page(_REQUEST_TEMPLATE, viewer, **context)
 
@@ -200,7 +202,7 @@ async def _get_request_form_choices(viewer: Viewer, form: Form) -> RequestFormCh
 
 def _authorize_requested_owner(viewer: Viewer, form: Form) -> str:
     """Return the new certificate's owner, which only administrators can choose. Raises like Viewer.require_scope."""
-    owner = current_services().access.owners.resolve_owner_name(form.sent.get("owner", "")) or viewer.owner
+    owner = parse_form_owner(viewer, form)
     audit_and_require_scope(viewer, _build_requested_certificate_id(owner, form), Scope.CREATE)
     return owner
 
@@ -209,11 +211,14 @@ def _build_requested_certificate_id(owner: str, form: Form) -> CertificateId:
     return parse_certificate_id({**_apply_default_name(form), "owner": owner, "domain": parse_form_domains(form)[0]})
 
 
-def _build_request_form_context(form: Form, choices: RequestFormChoices, issuers: IssuersByPurpose) -> dict[str, Any]:
+def _build_request_form_context(
+    viewer: Viewer, form: Form, choices: RequestFormChoices, issuers: IssuersByPurpose
+) -> dict[str, Any]:
     names_label = "Client name" if form["usage"] == CertificatePurpose.CLIENT else "Domains"
     return build_form_fields_context(
         form,
         choices,
+        owners=get_owner_choices(viewer),
         server_issuers=issuers[CertificatePurpose.SERVER],
         client_issuers=issuers[CertificatePurpose.CLIENT],
         preflight_results=[],

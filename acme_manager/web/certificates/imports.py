@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
@@ -17,6 +15,7 @@ from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.impact.updates import analyze_issuer_change
 from acme_manager.services.imports.review import ImportNotConfirmed
 from acme_manager.services.imports.uploads import UploadedFile
+from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.certificates.form_helpers import (
     CHALLENGE_FIELD_ALIASES,
@@ -43,7 +42,7 @@ async def show_import_form(viewer: Viewer, form: Form, error: BaseException | No
         failure=error,
         form=form,
         certificate=_authorize_and_find_certificate(viewer, form),
-        owners=_list_selectable_owners(viewer),
+        owners=get_owner_choices(viewer),
         review=error.review if isinstance(error, ImportNotConfirmed) else None,
     )
 
@@ -65,7 +64,7 @@ async def submit_import(viewer: Viewer, form: Form) -> Response:
     )
     password = form.sent.get("password", "")
     result = await imports.import_certificate(
-        viewer, _get_owner(viewer, form), files, password, options, bundle_if_new=True
+        viewer, parse_form_owner(viewer, form), files, password, options, bundle_if_new=True
     )
     if result.notices or result.previous_needs_revocation:
         return await render_page("certificates/import_result.html", viewer, result=result)
@@ -81,7 +80,7 @@ async def show_csr_form(viewer: Viewer, form: Form, error: BaseException | None)
         failure=error,
         form=form,
         certificate=_authorize_and_find_certificate(viewer, form),
-        owners=_list_selectable_owners(viewer),
+        owners=get_owner_choices(viewer),
     )
 
 
@@ -92,7 +91,7 @@ async def submit_csr(viewer: Viewer, form: Form) -> Response:
     params = CsrParams(
         name=form["name"], domain=domain, san=",".join(other_names), key_type=form["key_type"], subject=form["subject"]
     )
-    pending = await imports.get_or_create_csr(viewer, _get_owner(viewer, form), params)
+    pending = await imports.get_or_create_csr(viewer, parse_form_owner(viewer, form), params)
     return redirect_to(build_certificate_page_url(pending.certificate, "csr"))
 
 
@@ -110,7 +109,7 @@ async def show_csr_list() -> Response:
 async def show_csr(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show a pending CSR, with the form that cancels the CSR."""
     imports.require_csr_reader(viewer)
-    id = _parse_identity(form).to_certificate_id(_get_owner(viewer, form))
+    id = _parse_identity(form).to_certificate_id(parse_form_owner(viewer, form))
     csrs = current_services().imports.csrs
     pending = await csrs.get_visible(id, viewer.read_access)
     return await render_page(
@@ -125,7 +124,7 @@ async def show_csr(viewer: Viewer, form: Form, error: BaseException | None) -> R
 @show_csr.on_submit("certificate.cancel_csr", address="csr-cancel")
 async def submit_cancel_csr(viewer: Viewer, form: Form) -> Response:
     """Destroy a pending CSR and its private key."""
-    owner = _get_owner(viewer, form)
+    owner = parse_form_owner(viewer, form)
     imports.require_import_scope(viewer, owner)
     form.require_typed_confirmation(form["name"] or form["domain"])
     await imports.cancel_csr(viewer, owner, _parse_identity(form))
@@ -163,19 +162,11 @@ async def submit_automation(viewer: Viewer, form: Form) -> Response:
     return redirect_to(build_certificate_page_url(certificate, flash="renewing"))
 
 
-def _get_owner(viewer: Viewer, form: Form) -> str:
-    return current_services().access.owners.resolve_owner_name(form.sent.get("owner", "")) or viewer.owner
-
-
 def _parse_identity(form: Form) -> ImportedCertificateParams:
     return ImportedCertificateParams(name=form["name"], domain=form["domain"])
 
 
 def _authorize_and_find_certificate(viewer: Viewer, form: Form) -> Certificate | None:
-    owner = _get_owner(viewer, form)
+    owner = parse_form_owner(viewer, form)
     imports.require_import_scope(viewer, owner)
     return find_visible_certificate(viewer, _parse_identity(form).to_certificate_id(owner, "-"))
-
-
-def _list_selectable_owners(viewer: Viewer) -> Sequence[str]:
-    return sorted(current_services().access.owners.list_owners()) if viewer.admin else ()

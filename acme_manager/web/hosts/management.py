@@ -58,6 +58,7 @@ from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.web.access.viewer import get_current_viewer, reauthenticate_viewer
 from acme_manager.web.hosts.rows import build_host_row, can_submit_host_forms
+from acme_manager.web.rendering.features import get_features_in_use
 from acme_manager.web.rendering.forms import Form, form_handler, form_page, read_authenticated_form
 from acme_manager.web.rendering.page import redirect_to, render_page, render_page_or_json, wants_json
 from acme_manager.web.rendering.paging import PAGE_SIZE, paginate, parse_page_request
@@ -311,10 +312,7 @@ async def _render_add_host_page(
             viewer.read_access, _MAX_CERTIFICATE_CHOICES
         )
         key_on_host_count = services.access.host_enrollment.count_with_key_on_host(viewer.read_access)
-    options = (
-        (choice.key, f"{format_certificate_title(choice)} (issuer {choice.issuer}, owner {choice.owner})")
-        for choice in installable
-    )
+    options = ((choice.key, _describe_certificate_choice(choice)) for choice in installable)
     has_packages = bool(services.agent_packages.find_newest_files())
     return await render_page(
         "hosts/add.html",
@@ -332,3 +330,8 @@ async def _render_add_host_page(
         enrollment_id=enrollment_id,
         setup_statuses=await list_host_setup_statuses(certificate, enrollment_id) if certificate else (),
     )
+
+
+def _describe_certificate_choice(certificate: Certificate) -> str:
+    owner = f", owner {certificate.owner}" if get_features_in_use().owners else ""
+    return f"{format_certificate_title(certificate)} (issuer {certificate.issuer}{owner})"

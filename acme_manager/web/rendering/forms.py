@@ -147,6 +147,10 @@ class Form(Mapping[str, str]):
         text = self[name] or "0"
         return int(text) if text.isdecimal() and len(text) < 10 else -1
 
+    def has_any(self, names: Iterable[str]) -> bool:
+        """Return True if at least one of these fields is filled in."""
+        return any(self[name] for name in names)
+
     def is_checked(self, name: str) -> bool:
         """Return whether a checkbox is checked."""
         return bool(self[name])
