@@ -12,6 +12,8 @@ from typing import ClassVar
 
 import msgspec
 
+from acme_manager.object_ids import shorten_id
+
 
 class AcmeManagerError(Exception):
     """The base class of all errors that this program raises deliberately."""
@@ -31,7 +33,7 @@ class CertificateNotFound(NotFound):
     """The owner has no certificate with that identity."""
 
     def __init__(self, key: str, *, advice: str = "") -> None:
-        message = f"certificate '{key}' not found"
+        message = f"certificate '{shorten_id(key)}' not found"
         super().__init__(f"{message}: {advice}" if advice else message)
         self.key = key
 

@@ -8,10 +8,11 @@ import attrs
 
 from acme_manager.actions.access.owners import check_new_owner, require_default_owner
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.certificates.details import find_visible_certificate
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.audit.subjects import build_owned_subject
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
 from acme_manager.domain.endpoints.status import EndpointStatus, split_monitorable_names
@@ -20,6 +21,7 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import CertificateNotFound, InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.endpoints.validation import (
     parse_endpoint,
     require_allowed_address,
@@ -98,7 +100,9 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     Raises AccessDenied, NotFound, InvalidRequest and the errors of `EndpointStore.save`.
     """
     services = current_services().endpoints
-    endpoint = parse_endpoint(attrs.evolve(params, owner=_resolve_owner(viewer, params.owner)))
+    owner = _resolve_owner(viewer, params.owner)
+    certificate_key = _complete_certificate_key(viewer, owner, params.certificate)
+    endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
     current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
     _authorize_save(viewer, endpoint)
     if endpoint.certificate:
@@ -120,7 +124,10 @@ def find_certificate(viewer: Viewer, certificate_key: str) -> Certificate:
     """Return a visible managed certificate. Raises NotAuthenticated, InvalidRequest and CertificateNotFound."""
     viewer.require_login()
     if "/" not in certificate_key:
-        raise InvalidRequest("'certificate' must be an ID: OWNER/NAME or OWNER/ISSUER/DOMAIN", "certificate")
+        owner = viewer.owner or current_services().access.owners.find_default_owner()
+        if not (owner and certificate_key):
+            raise InvalidRequest("'certificate' must be an ID: OWNER/NAME or OWNER/ISSUER/DOMAIN", "certificate")
+        certificate_key = _complete_certificate_key(viewer, owner, certificate_key)
     certificate_id = CertificateId.from_key(certificate_key)
     return current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
 
@@ -140,8 +147,8 @@ async def monitor_certificate(
     hosts, skipped = split_monitorable_names(certificate)
     if not hosts:
         raise InvalidRequest(
-            f"{certificate.key} has only wildcards or SPIFFE IDs: add an endpoint for each host that serves the "
-            "certificate"
+            f"{shorten_id(certificate.key)} has only wildcards or SPIFFE IDs: add an endpoint for each host that "
+            "serves the certificate"
         )
     endpoints = []
     async for host in CooperativeIterator(hosts):
@@ -181,6 +188,20 @@ def _find_endpoint_to_change(viewer: Viewer, scope: Scope, endpoint_id: str) -> 
     current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
     _require_permission(viewer, scope, endpoint)
     return endpoint
+
+
+def _complete_certificate_key(viewer: Viewer, owner: str, text: str) -> str:
+    """Return the ID of the owner's certificate with a name or primary domain. An ID or empty text is unchanged."""
+    if not text or "/" in text:
+        return text
+    issuers = sorted({*current_services().settings.issuers, IMPORTED_ISSUER})
+    ids = [CertificateId(owner, name=text), *(CertificateId(owner, issuer, text) for issuer in issuers)]
+    matches = [match.key for match in filter(None, (find_visible_certificate(viewer, id) for id in ids))]
+    if not matches:
+        raise InvalidRequest("'certificate' is not the name or ID of a certificate: check the list", "certificate")
+    if len(matches) > 1:
+        raise InvalidRequest(f"'certificate' is ambiguous: specify one of {', '.join(matches)}", "certificate")
+    return matches[0]
 
 
 def _resolve_owner(viewer: Viewer, requested_owner: str) -> str:

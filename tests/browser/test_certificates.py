@@ -169,7 +169,7 @@ async def request(stage: Stage, domain: str) -> None:
 
 def fill_in_with_live_preflight(page: Page) -> None:
     results = page.locator("#preflight-results")
-    expect(results).to_contain_text("Enter a name and select an issuer")
+    expect(results).to_contain_text("checked before anything is ordered")
     page.wait_for_load_state()  # input from before the script runs is not checked
     page.get_by_role("textbox", name="Domains").press_sequentially("shop.elsewhere.example")
     page.get_by_label("Issuer").select_option("pebble")

@@ -178,6 +178,7 @@ def test_back_and_reload_restore_input_without_resubmitting(anna: Person) -> Non
     page, hosts = anna.page, anna.page.get_by_role("link", name="Hosts", exact=True)
     anna.go("token-create")
     page.get_by_label("Owner").fill("alice")
+    page.locator("#advanced > summary").click()
     page.get_by_label("Valid for").fill("soon")
     with anna.foreseeing(400):
         page.get_by_role("button", name="Create token").click()

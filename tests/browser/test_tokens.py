@@ -23,12 +23,13 @@ def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backsta
     admin.navigate("Settings", "Tokens")
     page.get_by_role("link", name="New token").click()
     page.get_by_label("Owner").fill("tokentest")
+    page.locator("#advanced > summary").click()
     page.get_by_label("Description").fill("Anna, laptop")
     page.get_by_label("Create", exact=True).check()
     page.get_by_label("Allowed names").fill("*.shop.example.test")
     page.get_by_role("button", name="Create token").click()
     expect(page.get_by_text("Copy the token now")).to_be_visible()
-    assert admin.clicks() == 5
+    assert admin.clicks() == 6
     expect(page.locator(".summary", has_text="Restricted to")).to_contain_text("*.shop.example.test")
     page.get_by_role("button", name="Copy").click()
     expect(page.get_by_role("button", name="Copied")).to_be_visible()

@@ -77,7 +77,7 @@ class Kind(NamedTuple):
     def format_name(self, settings: Settings) -> str:
         """Return the name of a resource: `NAME`, `OWNER`, `OWNER/NAME`, `OWNER/ISSUER/DOMAIN` or `OWNER/ADDRESS`."""
         keys = ("owner", "name") if settings.get("name") else ("owner", "issuer", "domain", "address")
-        return "/".join(settings[key] for key in keys if key in settings)
+        return "/".join(settings[key] for key in keys if settings.get(key))
 
 
 _DURATION = {"pattern": "^([0-9]+(y|w|d|h|m|s|ms))*$"}
@@ -162,7 +162,12 @@ TOKEN = Kind(
     "tokens",
     "API tokens with a name.",
     (
-        Field("owner", ValueType.TEXT, "The owner whose certificates the token manages.", True, api_name="username"),
+        Field(
+            "owner",
+            ValueType.TEXT,
+            "The owner whose certificates the token manages. Optional with one owner.",
+            api_name="username",
+        ),
         Field(
             "name",
             ValueType.TEXT,
@@ -206,7 +211,7 @@ CERTIFICATE = Kind(
     "certificates",
     "Certificates whose private key the server generates.",
     (
-        Field("owner", ValueType.TEXT, "The owner, whose tokens can download the certificate and key.", required=True),
+        Field("owner", ValueType.TEXT, "The owner, whose tokens can download the key. Optional with one owner."),
         Field("name", ValueType.TEXT, "Identifies the certificate, so that its issuer and domain can change."),
         Field("issuer", ValueType.TEXT, "The name of an issuer.", required=True),
         Field("domain", ValueType.TEXT, "The primary name: a DNS name, a wildcard or an IP address.", required=True),
@@ -238,7 +243,7 @@ ENDPOINT = Kind(
     "endpoints",
     "Monitored endpoints. The owner, address, server name and agent identify an endpoint.",
     (
-        Field("owner", ValueType.TEXT, "The owner, who gets the alerts.", required=True),
+        Field("owner", ValueType.TEXT, "The owner, who gets the alerts. Optional with one owner."),
         Field("address", ValueType.TEXT, "HOST:PORT, or a host for port 443.", required=True),
         Field("server_name", ValueType.TEXT, "The name to request (SNI) and to validate. Empty: the host."),
         Field("agent", ValueType.TEXT, "The owner's host whose agent checks the endpoint. Empty: the server checks."),

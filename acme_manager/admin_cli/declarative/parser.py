@@ -139,7 +139,7 @@ class _NodeReader:
         key_lines = {key: entry.line for key, entry in entries.items()}
         moved_from = settings.pop(MOVED_FROM.key, "")
         if moved_from and not re.fullmatch(MOVED_FROM.schema["pattern"], moved_from):
-            message = f"must begin with the owner, as in '{settings['owner']}/{moved_from}'"
+            message = f"must begin with the owner, as in '{settings['owner'] or 'OWNER'}/{moved_from}'"
             self._report(key_lines[MOVED_FROM.key], f"{path}.{MOVED_FROM.key}", message)
         return Declaration(kind, position, settings, moved_from, self._file_name, _get_line(node), key_lines)
 
@@ -153,7 +153,7 @@ class _NodeReader:
             ValueType.MAPPING: partial(self._read_text_mapping, are_labels=field.key == "labels"),
         }
         value = reader_by_type[field.type](entry.value, path)
-        if field.required and not value and len(self.mistakes) == mistake_count:
+        if (field.required or field.key == "owner") and not value and len(self.mistakes) == mistake_count:
             self._report(entry.line, path, f"must not be empty. {field.description}")
         return value
 

@@ -10,6 +10,7 @@ from http import HTTPStatus
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
+from acme_manager.admin_cli.declarative.default_owner import fill_omitted_owners
 from acme_manager.admin_cli.declarative.impacts import add_impacts
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, KINDS, MOVED_FROM, TOKEN, Kind
@@ -46,6 +47,7 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     check_owners_exist(
         request.owners, existing, {declaration.settings.get("owner", "") for declaration in declarations}
     )
+    declarations = fill_omitted_owners(client, declarations, request.owners)
     results = check_declarations(client, declarations)
     if CERTIFICATE.section in existing:
         results = _check_again_with_kept_chains(client, results, existing[CERTIFICATE.section])

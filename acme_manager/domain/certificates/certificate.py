@@ -41,7 +41,6 @@ from acme_manager.domain.text.sanitize import contains_private_key, normalize_pa
 # This owner name is reserved for the server's own certificates. Earlier releases allowed tokens with this name. Such
 # tokens keep working, but can't see the server's own certificates.
 SERVER_OWNER = "acme-server"
-DEFAULT_OWNER = "default"  # the first owner, unless an administrator names another
 API_CERTIFICATE_NAME = "api.tls"  # independent of the certificate's domains
 IMPORTED_ISSUER = "imported"  # the built-in issuer of imported certificates, unless config.yml uses this name
 INTERNAL_TOKEN_HASH = "0" * 64  # matches no secret; marks callers without a token, who may change server certificates

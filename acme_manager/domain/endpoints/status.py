@@ -17,6 +17,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.object_ids import append_owner
 from acme_manager.util.paging import SortKey
 
 _MAX_ENDPOINTS_PER_ALERT = 5
@@ -102,7 +103,7 @@ def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: dat
     subject = first.title
     page = first.page
     if len(statuses) > 1:
-        subject = f"{len(statuses):,} endpoints of {first.owner}"
+        subject = append_owner(f"{len(statuses):,} endpoints", first.owner)
         page = build_page_url("endpoints", owner=first.owner)
     return build_runbook_alert(
         health.reasons[0].alert_key,

@@ -487,7 +487,7 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
         "An ACME client renews this certificate." if inputs.has_acme_client else "It will be renewed automatically."
     )
     if inputs.is_renewed_manually:
-        renewal_note = "It was imported, so its owner is reminded to renew it."
+        renewal_note = "It was imported, so a reminder to renew it is sent."
     if inputs.is_deployment_verified:
         deployment = "The certificate is deployed."
         if inputs.hosts_without_chain:

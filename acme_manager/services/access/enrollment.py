@@ -38,6 +38,7 @@ from acme_manager.errors import (
     TokenNotFound,
     Unavailable,
 )
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.install_commands import InstallCommandCreator, InstallCommands, get_invitation_origin
 from acme_manager.services.access.invitations import Invitation, InvitationStore
 from acme_manager.services.access.token_installs import find_bound_certificate
@@ -118,19 +119,19 @@ class HostEnrollment:
         certificate = self.state.certificates.get(key)
         if certificate is None:
             raise NotFound(
-                f"the certificate '{key}' was deleted after the install command was created: request the certificate "
-                "again, and then repeat the install command"
+                f"the certificate '{shorten_id(key)}' was deleted after the install command was created: request the "
+                "certificate again, and then repeat the install command"
             )
         if invitation.record.get(_NAMES_FIELD) not in {None, _digest_names(certificate)}:
             raise Conflict(
-                f"the certificate '{key}' has other names than when the install command was created: create a new "
-                "install command"
+                f"the certificate '{shorten_id(key)}' has other names than when the install command was created: "
+                "create a new install command"
             )
         is_successor = invitation.record.get(_UID_FIELD) not in {None, certificate.ref.uid}
         if is_successor and invitation.record.get(_ISSUER_FIELD) != certificate.issuer:
             raise Conflict(
-                f"a certificate from another issuer has taken the ID '{key}' since the install command was created: "
-                "create a new install command"
+                f"a certificate from another issuer has taken the ID '{shorten_id(key)}' since the install command was "
+                "created: create a new install command"
             )
         return certificate
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from acme_manager.domain.certificates.certificate import DEFAULT_OWNER, SERVER_OWNER
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.certificates.confusables import (
     find_confusable_name,
     group_confusable_names,
@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.confusables import (
 )
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.errors import InvalidRequest
+from acme_manager.object_ids import DEFAULT_OWNER
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import ObservableTable

@@ -36,7 +36,7 @@ class TokenNameGuard:
             holder_id = await self._find_name_holder(token)
             if holder_id:
                 raise Conflict(
-                    f"'{token.username}' already has a token named '{token.token_name}' (ID {holder_id}): update or "
+                    f"there is already a token named '{token.token_name}' (ID {holder_id}): update or "
                     "rotate that token, or choose another name"
                 )
             yield

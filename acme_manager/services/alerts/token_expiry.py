@@ -24,6 +24,7 @@ from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.object_ids import append_owner
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
@@ -109,7 +110,7 @@ def _build_problem(token: Token, expires_at: datetime, advice: str) -> Problem:
         key=key,
         code="expiring token",
         subject=Subject(ref=Ref(kind=ObjectKind.TOKEN, name=token.id, owner=token.username)),
-        title=f"A token of {token.username} expires on {expires_at:%-d %b %Y}",
+        title=f"{append_owner('A token', token.username)} expires on {expires_at:%-d %b %Y}",
         detail=f"After that date, requests with {key}{name} are rejected. {advice}",
         until=expires_at,
         fix=Fix("tokens"),

@@ -52,6 +52,7 @@ from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.issuance.manual import MANUAL_ORDER_MESSAGE
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificates.reading import CertificateReader
@@ -501,8 +502,9 @@ class CertificateService(CertificateReader):
         self._restore_reviews.reject_held_names(caller, requested, previous)
         if previous is not None and not requested.acme_account and self._state.is_scheduled_for_revocation(previous):
             raise Conflict(
-                f"{previous.key} can't be reissued, because {self._state.bulk_requirements_for(previous).hold_reason}: "
-                "request a new certificate after the revocation, or ask an administrator to abort the operation"
+                f"{shorten_id(previous.key)} can't be reissued, because "
+                f"{self._state.bulk_requirements_for(previous).hold_reason}: request a new certificate after the "
+                "revocation, or ask an administrator to abort the operation"
             )
 
     def build_order_work(

@@ -422,6 +422,8 @@ class DeclarationChecker:
         """Add a warning for an owner that the declaration would create, because its name may be a typo."""
         if owner in self._existing_owners or owner in self._declared_teams:
             return
+        if self._existing_owners <= {SERVER_OWNER} and not self._declared_teams and len(self._new_owners) <= 1:
+            return  # the first owner can't be a misspelling of another
         if owner not in self._owner_suggestions and len(self._owner_suggestions) < _MAX_OWNER_SUGGESTIONS:
             self._owner_suggestions[owner] = format_did_you_mean(owner, self._existing_owners)
         result.warnings.append(f"the owner '{owner}' is new, and has no team{self._owner_suggestions.get(owner, '')}")

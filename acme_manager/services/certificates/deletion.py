@@ -37,6 +37,7 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
+from acme_manager.object_ids import shorten_id
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.access.enrollment import HostTokenBinder
 from acme_manager.services.activity.attempts import DELETED, RUNNING
@@ -153,8 +154,9 @@ class DeletionService:
         missing_issuers = {copy.info.issuer for copy in copies if copy.info.unrevoked} - {*self.deps.issuers.names()}
         if missing_issuers:
             raise Conflict(
-                f"earlier versions of {id.key} are still valid, because their issuer '{min(missing_issuers)}' is no "
-                "longer configured. Ask an administrator to add that issuer again; the revocation is retried hourly"
+                f"earlier versions of {shorten_id(id.key)} are still valid, because their issuer "
+                f"'{min(missing_issuers)}' is no longer configured. Ask an administrator to add that issuer again; the "
+                "revocation is retried hourly"
             )
 
     async def revoke_other_serials(
@@ -332,8 +334,8 @@ class DeletionService:
         attempts = self.certificates.get_visible_attempts(id, caller.read_access if caller else ALL_CERTIFICATES)
         if attempts and attempts[0].get("outcome") == RUNNING and attempts[0].get("reason") != REVOKE_AND_DELETE_REASON:
             raise OperationInProgress(
-                f"nothing was deleted, because the first order of {id.key} is still in progress: delete the "
-                "certificate once it has been issued"
+                f"nothing was deleted, because the first order of {shorten_id(id.key)} is still in progress: delete "
+                "the certificate once it has been issued"
             )
 
     async def finish_pending_deletions(self) -> None:

@@ -20,6 +20,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, InvalidRequest, Unavailable
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificate_store.archive import ArchivedCertificate
 from acme_manager.services.certificate_store.archiver import CertificateArchiver
@@ -101,8 +102,8 @@ class RestorationService:
         if stored is not None and stored.cert != archived.stored.cert:
             raise CertificateExists(
                 restored.key,
-                advice=f"another certificate has the ID {restored.key}. Restore the deleted certificate under a "
-                "new name",
+                advice=f"another certificate has the ID {shorten_id(restored.key)}. Restore the deleted certificate "
+                "under a new name",
             )
         authorization = self.certificates.authorization
         if stored is None:
@@ -183,8 +184,8 @@ class RestorationService:
             reason = "the token has no access to a certificate with that name"
         if reason:
             raise InvalidRequest(
-                f"{original.key} can't be restored under a new name, because {reason}: restore the certificate under "
-                "its former ID",
+                f"{shorten_id(original.key)} can't be restored under a new name, because {reason}: restore the "
+                "certificate under its former ID",
                 "new_name",
             )
         if not self.store.exists(restored.id):

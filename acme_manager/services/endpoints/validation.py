@@ -12,6 +12,7 @@ from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.errors import InvalidRequest
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.runtime.dependencies import NodeContext
 from acme_manager.tls_probe.handshake import is_ip_address
 from acme_manager.tls_probe.starttls import STARTTLS_PROTOCOLS
@@ -77,8 +78,8 @@ def require_covered_name(endpoint: MonitoredEndpoint, certificate: Certificate) 
     """Raise InvalidRequest if clients would reject the expected certificate at this endpoint."""
     if not is_name_covered(collect_certificate_names(certificate.domain, certificate.san), endpoint.requested_name):
         raise InvalidRequest(
-            f"the certificate {certificate.key} is not valid for {endpoint.requested_name}: set the server name (SNI) "
-            "to one of the certificate's names",
+            f"the certificate {shorten_id(certificate.key)} is not valid for {endpoint.requested_name}: set the server "
+            "name (SNI) to one of the certificate's names",
             "certificate",
         )
 

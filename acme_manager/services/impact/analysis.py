@@ -21,6 +21,7 @@ from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import FlawKind, Verdict
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_report_record import HostReport
@@ -165,7 +166,7 @@ class ImpactAnalyzer:
             if deleted_keys and relation in CERTIFICATE_REFERENCES:
                 keys = [key for key in keys if key not in deleted_keys]
             if keys:
-                labels = (references.get_label(relation, key) for key in keys)
+                labels = (shorten_id(references.get_label(relation, key)) for key in keys)
                 listing = format_truncated_name_list(labels, len(keys)) if has_names else f"{len(keys)} in total"
                 affected.append(
                     AffectedRecords(f"{notice.text.format(name=names[0])} {listing}.", notice.counts_as_use)

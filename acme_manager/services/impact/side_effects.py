@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr, parse_csr
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, Unavailable
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.certificate_store.archive import CertificateArchive, compute_id_digest
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
@@ -86,10 +87,12 @@ class SideEffectFinder:
             if archived is None or archived.is_version_of(current) or not access.covers(archived.stored.certificate):
                 continue
             if archived.expires_at is not None and archived.expires_at > self.deps.clock.now():
-                descriptions[current.key].append(f"{current.key} (deletion ID {entry.deletion_id})")
+                descriptions[current.key].append(f"{shorten_id(current.key)} (deletion ID {entry.deletion_id})")
         for renamed, deleted in await self.unrevoked.find_predecessors_from_former_ids(selected):
             if access.covers(deleted):
-                descriptions[renamed.key].append(f"{renamed.key} before its rename (serial number {deleted.serial})")
+                descriptions[renamed.key].append(
+                    f"{shorten_id(renamed.key)} before its rename (serial number {deleted.serial})"
+                )
         return descriptions
 
     async def _find_with_same_key(

@@ -12,6 +12,7 @@ from acme_manager.domain.relations import Relation
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.object_ids import shorten_id
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.impact.effects import Outage, get_outages
 from acme_manager.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
@@ -82,7 +83,7 @@ class TokenUserFinder:
         holders = self.holders.list_holdings_of_host(host, self.deps.state.certificates, now)
         if holders:
             first_to_fail = min(holders, key=lambda holder: holder.get_earliest_expiry(now))
-            other_keys = [holder.certificate.key for holder in holders if holder is not first_to_fail]
+            other_keys = [shorten_id(holder.certificate.key) for holder in holders if holder is not first_to_fail]
             if other_keys:
                 effect += f" It also has {format_truncated_name_list(other_keys)}."
             return [first_to_fail.predict(attrs.evolve(outage, text=effect), now)]

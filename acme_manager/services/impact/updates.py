@@ -17,6 +17,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.versions.model import Candidate, Verdict
 from acme_manager.errors import InvalidRequest
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.impact.analysis import ImpactAnalyzer, describe_flaws
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
@@ -57,8 +58,8 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
         warnings += await analyzer.side_effects.describe_key_replacement([certificate])
     elif certificate.reuse_key and reuse_key is False:
         warnings.append(
-            f"Without 'reuse_key', the pinned key of {certificate.key} is replaced when the certificate is reissued "
-            "or renewed. TLSA records and key pins that name the old key then stop matching."
+            f"Without 'reuse_key', the pinned key of {shorten_id(certificate.key)} is replaced when the certificate is "
+            "reissued or renewed. TLSA records and key pins that name the old key then stop matching."
         )
     warnings += describe_flaws(verdict)
     edited = _apply_edit(certificate, names, issuer, csr)

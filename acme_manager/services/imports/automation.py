@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.imports.requests import AutomationParams
 from acme_manager.errors import Conflict, InvalidRequest
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.preflight.validation import check_csr_has_new_key
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -46,7 +47,9 @@ class RenewalAutomation:
     ) -> CertificateJobSpec[StoredCertificate]:
         current = self.certificates.get_for_change(id, caller)
         if not current.imported:
-            raise Conflict(f"{current.key} is already renewed automatically, by the issuer '{current.next_issuer}'")
+            raise Conflict(
+                f"{shorten_id(current.key)} is already renewed automatically, by the issuer '{current.next_issuer}'"
+            )
         if params.issuer in {"", current.issuer}:
             raise InvalidRequest("choose the ACME issuer or private CA that is to renew the certificate", "issuer")
         ordered = self.certificates.validate_changes(caller, _build_order_params(current, params), current)

@@ -28,6 +28,7 @@ from acme_manager.domain.imports.subject import inherit_subject, parse_subject
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateExists, Conflict, InvalidRequest, NotFound
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.imports.targets import ImportTarget, ImportTargets
@@ -107,8 +108,8 @@ class CsrService:
     def _get_host_csr(self, params: CsrParams, base: Certificate, target: ImportTarget) -> PendingCsr:
         if params.san or params.key_type or params.subject or normalize_name(params.domain) not in {"", base.domain}:
             raise InvalidRequest(
-                f"the CSR of {base.key} can't be changed here, because a host has its key: change the names or the "
-                "key type in the agent's configuration"
+                f"the CSR of {shorten_id(base.key)} can't be changed here, because a host has its key: change the "
+                "names or the key type in the agent's configuration"
             )
         now = to_unix_milliseconds(self.deps.clock.now())
         pending = target.pending or PendingCsr(
@@ -118,8 +119,8 @@ class CsrService:
             reason = self.key_reuse.find_reason_to_replace_key(target.current.certificate)
             if reason:
                 raise Conflict(
-                    f"{base.key} needs a new key, because {reason}: repeat the request after the host's agent has "
-                    "sent a new CSR at its next run"
+                    f"{shorten_id(base.key)} needs a new key, because {reason}: repeat the request after the host's "
+                    "agent has sent a new CSR at its next run"
                 )
         return pending
 
@@ -169,16 +170,16 @@ def _build_compromised_key_error(pending: PendingCsr) -> Conflict:
     key = pending.certificate.key
     next_step = "let the host's agent send a CSR for a new key" if pending.certificate.csr else "repeat the request"
     return Conflict(
-        f"the CSR of {key} can't be used, because its key was reported as compromised: cancel any pending CSR in the "
-        f"web UI or with 'acme-manager certificate cancel-csr {key}', and {next_step}"
+        f"the CSR of {shorten_id(key)} can't be used, because its key was reported as compromised: cancel any pending "
+        f"CSR in the web UI or with 'acme-manager certificate cancel-csr {shorten_id(key)}', and {next_step}"
     )
 
 
 def _build_not_found_error(id: CertificateId) -> NotFound:
-    return NotFound(f"{id.key} has no pending CSR: see the list of pending CSRs")
+    return NotFound(f"{shorten_id(id.key)} has no pending CSR: see the list of pending CSRs")
 
 
 def _build_missing_domain_error(id: CertificateId) -> InvalidRequest:
     return InvalidRequest(
-        f"{id.key} does not exist: check the name, or give the domains of a new certificate", "domain"
+        f"{shorten_id(id.key)} does not exist: check the name, or give the domains of a new certificate", "domain"
     )

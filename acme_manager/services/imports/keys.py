@@ -24,6 +24,7 @@ from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.imports.chain import ImportedLeaf
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, InvalidRequest, NameNotAllowed, StorageDenied
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.certificate_store.versions import CertificateVersionStore, LoadedVersion
 from acme_manager.services.imports.targets import ImportTarget
@@ -92,7 +93,8 @@ class ImportKeyFinder:
         if earlier is None:
             raise InvalidRequest(
                 "the private key is missing: the certificate matches neither a pending CSR nor a stored version of "
-                f"{target.id.key}. Add the key file, or give the owner and the name for which the CSR was created",
+                f"{shorten_id(target.id.key)}. Add the key file, or specify the certificate for which the CSR was "
+                "created",
                 "files",
             )
         return KeySource(
@@ -108,8 +110,8 @@ class ImportKeyFinder:
             return await self.versions.read_all_versions(target.id)
         except StorageDenied as error:  # permission to read the history is optional
             raise InvalidRequest(
-                f"the private key is missing, and storage denies access to the earlier versions of {target.id.key}. "
-                "Add the key file, or ask an administrator to correct the Vault policy",
+                "the private key is missing, and storage denies access to the earlier versions of "
+                f"{shorten_id(target.id.key)}. Add the key file, or ask an administrator to correct the Vault policy",
                 "files",
             ) from error
 

@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.errors import CertificateExists, InvalidRequest, MissingScope
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificates.actions import CertificateService
@@ -85,7 +86,8 @@ class ImportTargets:
             raise MissingScope(scope)
         if current is not None and (current.certificate.acme_account or is_server_certificate(current.certificate)):
             raise InvalidRequest(
-                f"{id.key} belongs to an ACME client or to this server itself: choose a different name", "name"
+                f"{shorten_id(id.key)} belongs to an ACME client or to this server itself: choose a different name",
+                "name",
             )
         return ImportTarget(id=id, current=current, version=version, pending=pending)
 

@@ -10,6 +10,7 @@ import trio
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AcmeManagerError, Conflict, OrderCancelled, OutcomeUnknown
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.orders.acceptance import AcceptedChain
 from acme_manager.services.orders.driver import ActiveOrder
 from acme_manager.services.orders.open_orders import OpenOrders
@@ -57,8 +58,12 @@ class OrderCancellation:
                 await trio.sleep(_START_POLL_SECONDS)
         order = self._running.get(id.key)
         if order is None:
-            raise Conflict(f"nothing was cancelled, because {id.key} has no running order: check its latest order")
-        timeout_error = OutcomeUnknown(f"the order of {id.key} has not ended yet: check the certificate's latest order")
+            raise Conflict(
+                f"nothing was cancelled, because {shorten_id(id.key)} has no running order: check its latest order"
+            )
+        timeout_error = OutcomeUnknown(
+            f"the order of {shorten_id(id.key)} has not ended yet: check the certificate's latest order"
+        )
         with raise_on_timeout(_CLEANUP_TIMEOUT_SECONDS, timeout_error):
             await _cancel_and_wait(order, "the order was cancelled on request")
 
@@ -85,8 +90,8 @@ class OrderCancellation:
 async def _cancel_and_wait(order: ActiveOrder, message: str) -> None:
     if not await order.try_cancel(message):
         raise Conflict(
-            f"the order of {order.job.key} was not cancelled, because the CA may already be issuing the certificate: "
-            "wait for the result, and revoke the certificate if you don't want it"
+            f"the order of {shorten_id(order.job.key)} was not cancelled, because the CA may already be issuing the "
+            "certificate: wait for the result, and revoke the certificate if you don't want it"
         )
     await order.job.ended.wait()
     with suppress(OrderCancelled):

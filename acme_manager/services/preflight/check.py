@@ -35,6 +35,7 @@ from acme_manager.domain.request_bodies import PreflightResult, merge_results_by
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
 from acme_manager.http01.reachability import ReachabilityCheck, check_http01_reachability
+from acme_manager.object_ids import shorten_id
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.attempts import ISSUED, IssuanceAttemptLog
@@ -330,7 +331,7 @@ class PreflightChecker:
             ]
         if not request.caller.read_access.covers(existing):
             return [PreflightResult(check="certificate", ok=False, detail=CertificateExists.HIDDEN)]
-        detail = f"'{request.certificate.id.key}' already exists: this is an update"
+        detail = f"'{shorten_id(request.certificate.id.key)}' already exists: this is an update"
         update = PreflightResult(
             check="certificate",
             ok=True,

@@ -91,7 +91,7 @@ def _certificate_scenes(admin: Person) -> Iterator[Scene]:
 def _certificate_form_scenes(owner: Person) -> Iterator[Scene]:
     yield Scene("form-request-empty", owner, "certificate-request")
     yield Scene("form-request", owner, "certificate-request?issuer=public&domain=*.blog.example.test", expand)
-    yield Scene("form-request-csr", owner, "certificate-request", check("[name=key][value=csr]"))
+    yield Scene("form-request-csr", owner, "certificate-request", expand, check("[name=key][value=csr]"))
     yield Scene("form-request-protected", owner, "certificate-request?issuer=public&domain=new.pay.example.test")
     invalid_name = fill("domain", "not_a..name"), submit("Request")
     yield Scene("form-request-error", owner, "certificate-request?issuer=public", *invalid_name, status=400)

@@ -149,3 +149,15 @@ async def test_large_input_is_sent_in_parts_or_refused_with_its_line(monkeypatch
         assert [mistake["path"] for mistake in limited.json()["mistakes"]] == [
             f"tokens[{position}].duration" for position in range(3)
         ]
+
+
+async def test_owner_can_be_omitted_until_there_are_several_owners():
+    text = "version: 1\ncertificates: [{name: www, issuer: test, domain: a.example}]\n"
+    async with open_site() as site:
+        assert "owner" not in (await site.run("diff", text)).stdout
+        assert "owner: is missing" in (await site.run("diff", text + "teams: [{owner: web}]")).stderr
+        await site.apply(text)
+        assert site.services.access.owners.list_owners() == {"default"}
+        await site.apply(describe_team("web"))
+        assert "owner: is missing" in (await site.run("diff", text)).stderr
+        assert "+ certificate web/www" in (await site.run("diff", text, "--owner", "web")).stdout

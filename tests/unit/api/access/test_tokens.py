@@ -99,7 +99,7 @@ async def test_self_without_bearer_token_is_treated_as_id() -> None:
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ({}, "missing/empty 'username' parameter"),
+        ({"username": ""}, "missing/empty 'username' parameter"),
         (
             {"username": "bob", "scope": ["admin"]},
             "invalid scope value 'admin', must be in [create read update delete report]",

@@ -54,13 +54,13 @@ async def test_renaming_keeps_the_secret_and_needs_a_free_name():
     async with open_world() as world:
         first, _ = await world.tokens.create_token(token_params(token_name="ci"))
         second, bearer = await world.tokens.create_token(token_params())
-        with pytest.raises(Conflict, match="already has a token named 'ci'"):
+        with pytest.raises(Conflict, match="already a token named 'ci'"):
             await rename(world, second, "ci")
         await rename(world, first, "")
         await rename(world, second, "ci")
         assert world.tokens.authenticate(bearer).token_name == "ci"
         foreign, _ = await world.tokens.create_token(token_params(token_name="ci", username="carol"))
-        with pytest.raises(Conflict, match="already has a token named 'ci'"):
+        with pytest.raises(Conflict, match="already a token named 'ci'"):
             await world.tokens.replace_token(TokenParams(id=foreign.id, username="bob"), sent_fields={"username"})
 
 

@@ -282,7 +282,7 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
         bearer = secret_of(await admin.submit(form, username="web", token_name="ci", issuers=("test", "in*, test")))
         (token,) = api.services.access.tokens.list_tokens()
         assert (token.token_name, token.issuers) == ("ci", ("test", "in*"))
-        assert "already has a token named 'ci'" in (await admin.submit(form, username="web", token_name="ci")).said
+        assert "already a token named 'ci'" in (await admin.submit(form, username="web", token_name="ci")).said
         assert list((await admin.submit(form, username="web", token_name="C I")).wrong()) == ["token_name"]
 
         link = (await admin.get("tokens")).id("token-list").one("th", scope="row").one("a")

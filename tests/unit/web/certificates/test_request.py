@@ -73,7 +73,7 @@ async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> N
         form = (await admin.get(FORM)).form(FORM)
         typed = {"owner": "bob", "issuer": "test", "domain": "https://www.example.com/shop,\n example.com.; "}
         results = (await admin.post("certificate-check", form.with_(typed))).id("preflight-results")
-        assert "finance already has a certificate for these domains, valid for 3 months." in results.text
+        assert "already exists, valid for 3 months. View *.example.com of finance" in results.text
         assert results.all("a", href="certificate?owner=finance&issuer=test&domain=%2A.example.com")
         assert "'bob' is a new owner: check the spelling" in results.text
         assert "www.example.com, example.com" in results.one(id="passed").text
@@ -255,7 +255,7 @@ async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None
         )
         assert "'days' must be a whole number" in page.id("preflight-results").text
         assert (
-            "Enter a name and select an issuer"
+            "checked before anything is ordered"
             in (await alice.post("certificate-check", form.values)).id("preflight-results").text
         )
 
