@@ -39,7 +39,7 @@ _MAX_PROBLEMS = 20
 _MAX_CHAIN_LENGTH = 10
 
 # Word processors replace runs of hyphens with longer dashes.
-_PEM_BOUNDARY = re.compile(r"[-\u2010-\u2015] ?(BEGIN|END) ([A-Z0-9 ]{1,40})[-\u2010-\u2015]{0,5}")
+_PEM_BOUNDARY = re.compile(r"[-\u2010-\u2015] ?(BEGIN|END) ([A-Z0-9# ]{1,40})[-\u2010-\u2015]{0,5}")
 _BASE64_ENCODED_PEM = re.compile(r"LS0tLS1CRUdJTi[A-Za-z0-9+/]+=*")
 _BARE_BASE64_DER = re.compile(r"\s*M[A-Za-z0-9+/\s]{40,}+=*\s*")
 _NOT_BASE64 = re.compile(r"[^A-Za-z0-9+/]")
@@ -87,6 +87,7 @@ _KIND_BY_PEM_LABEL = {
     "NEW CERTIFICATE REQUEST": PkiObjectKind.CSR,
     "X509 CRL": PkiObjectKind.CRL,
     "PKCS7": PkiObjectKind.PKCS7,
+    "PKCS #7 SIGNED DATA": PkiObjectKind.PKCS7,
     "CMS": PkiObjectKind.PKCS7,
     "PKCS12": PkiObjectKind.PKCS12,
 }

@@ -96,7 +96,7 @@ class CertificateImporter:
     ) -> ImportResult:
         key = await self.keys.find_key(caller, leaf, upload, target)
         chain = await compute_in_thread(self._build_chain, leaf, upload, target)
-        settings = _choose_settings(leaf, key, options, target)
+        settings = _choose_settings(leaf, chain, key, options, target)
         if bundle_if_new and target.current is None and not key.settings.csr:
             settings.setdefault("bundle", True)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
@@ -154,7 +154,7 @@ class CertificateImporter:
 
 
 def _choose_settings(
-    leaf: ImportedLeaf, key: KeySource, options: ImportOptions, target: ImportTarget
+    leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, options: ImportOptions, target: ImportTarget
 ) -> dict[str, Any]:
     """Return the settings that the certificate and the options determine. Raises InvalidRequest."""
     given = {name: getattr(options, name) for name in ("labels", "renewal_days", "renewal_note", "bundle")}
@@ -172,11 +172,17 @@ def _choose_settings(
     names = [name.value for name in leaf.names]
     domain = target.id.domain or normalize_name(options.domain)
     if domain and domain not in names:
-        raise InvalidRequest(
+        message = (
             f"the certificate is for {format_truncated_name_list(names)}, not for {domain}: check the files, or import "
-            "them as a separate certificate",
-            "files",
+            "them as a separate certificate"
         )
+        if chain.unused_subjects:
+            message += (
+                f". No key was found for {format_truncated_name_list(chain.unused_subjects)}. Only the first key of a "
+                "PKCS#12 file is read: export another entry with 'keytool -importkeystore -srckeystore FILE "
+                "-srcalias ALIAS -destkeystore entry.p12'"
+            )
+        raise InvalidRequest(message, "files")
     if not domain:
         domain = key.settings.domain if key.settings.domain in names else names[0]
     key_type = encryption_to_key_type(describe_public_key(leaf.certificate.public_key()))

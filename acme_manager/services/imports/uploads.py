@@ -79,15 +79,20 @@ class UploadReader:
                 self._process_slots.release()
         for file in contents:
             _check_file_is_readable(file, has_password=bool(password))
+        if not any(file.certificates for file in contents):
+            for file in skipped_files:  # such as an archive inside the archive
+                _check_file_is_readable(file, has_password=bool(password))
         return Upload(
             certificates=await compute_in_thread(_collect_certificates, contents),
             private_keys={public_key: pem for file in contents for public_key, pem in file.private_keys.items()},
-            skipped_files=skipped_files,
+            skipped_files=[file.name for file in skipped_files],
         )
 
 
-def _read_public_files(files: Sequence[UploadedFile]) -> tuple[list[FileContents], list[UploadedFile], list[str]]:
-    """Return the contents of the files without keys, the files that may have keys, and the names of skipped files."""
+def _read_public_files(
+    files: Sequence[UploadedFile],
+) -> tuple[list[FileContents], list[UploadedFile], list[FileContents]]:
+    """Return the contents of the files without keys, the files that may have keys, and the skipped files."""
     contents = []
     files_with_keys = []
     skipped_files = []
@@ -98,7 +103,7 @@ def _read_public_files(files: Sequence[UploadedFile]) -> tuple[list[FileContents
         elif parsed.certificates:
             contents.append(read_file_contents(file.name, parsed))
         elif file.is_from_archive:  # CAs add instructions, and the CSR
-            skipped_files.append(file.name)
+            skipped_files.append(read_file_contents(file.name, parsed))
         else:
             raise InvalidRequest(f"{file.name} {parsed.explain_missing(PkiObjectKind.CERTIFICATE)}", "files")
     return contents, files_with_keys, skipped_files

@@ -71,6 +71,9 @@ CERTIFICATE_FORMATS = {
     "DER": lambda chain: b"".join(certificate.public_bytes(Encoding.DER) for certificate in chain),
     "PKCS#7 DER": lambda chain: pkcs7.serialize_certificates(chain[::-1], Encoding.DER),
     "PKCS#7 PEM": lambda chain: pkcs7.serialize_certificates(chain[::-1], Encoding.PEM),
+    "PKCS#7 with the long label": lambda chain: encode_pem_block(
+        "PKCS #7 SIGNED DATA", pkcs7.serialize_certificates(chain, Encoding.DER)
+    ).encode(),
     "PKCS#7 from Active Directory": lambda chain: encode_pem_block(
         "CERTIFICATE", pkcs7.serialize_certificates(chain, Encoding.DER)
     ).encode(),

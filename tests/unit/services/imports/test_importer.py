@@ -344,3 +344,12 @@ async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatc
         RevokedSerials(buyer.api.world.base).record_serial(serial, "test", EXPIRY)
         problem = await buyer.upload(leaf, CA_BUNDLE, status=400, allow_in_use=True)
         assert "has revoked this certificate" in problem["detail"]
+
+
+async def test_wrong_domain_names_the_certificate_whose_key_was_not_read():
+    async with open_buyer() as buyer:
+        other = sign_csr(await buyer.get_csr(name="mail", domain="mail.example.com"))
+        problem = await buyer.upload(
+            sign_csr(OWN_CSR), OWN_KEY, other, CA_BUNDLE, domain="mail.example.com", status=400
+        )
+        assert "No key was found for 'CN=mail.example.com'" in problem["detail"]

@@ -58,6 +58,8 @@ UNUSABLE_FILES = {
     "signing request": [OWN_CSR.encode()],
     "incomplete certificate": [CA_BUNDLE + LEAF[:300]],
     "damaged": [make_zip({"a.crt": LEAF})[:-30]],
+    "Nginx.zip in upload is a ZIP": [make_zip({"README": "Thanks", "Nginx.zip": make_zip({"a.crt": LEAF})})],
+    "a.crt in upload contains an incomplete": [make_zip({"a.crt": LEAF[:300]})],
     "unsupported way": [make_zip({"a.crt": LEAF}, zipfile.ZIP_BZIP2)],
     "after unpacking": [make_zip({"large": bytes(2_000_000)})],
     "limited to 50 files": [make_zip({str(number): "" for number in range(51)})],
@@ -86,3 +88,8 @@ async def test_decryption_with_billions_of_rounds_is_stopped(monkeypatch):
     parameters = bytes([4, salt_length - 2]) + bytes(salt_length - 2) + bytes.fromhex("02047fffffff")
     with pytest.raises(InvalidRequest, match="limits for time and memory"):
         await read(LEAF, ENCRYPTED_KEY[:salt_at] + parameters + ENCRYPTED_KEY[salt_at + len(parameters) :])
+
+
+async def test_inner_archive_beside_a_certificate_is_skipped():
+    upload = await read(make_zip({"a.crt": LEAF, "guide.docx": make_zip({"text": ""})}))
+    assert upload.skipped_files == ["guide.docx in upload"]
