@@ -71,7 +71,10 @@ def build_missing_certificate_problem(expected_key: str) -> EndpointProblem:
 def _check_expiry(served: ServedChain, now: datetime) -> Iterator[EndpointProblem]:
     first = served.verdict.first_to_expire
     expiry = first.not_valid_after_utc
-    if now.timestamp() < compute_expiry_warning_time(first.not_valid_before_utc.timestamp(), expiry.timestamp()):
+    warning_at = compute_expiry_warning_time(
+        first.not_valid_before_utc.timestamp(), expiry.timestamp(), is_managed=served.managed is not None
+    )
+    if now.timestamp() < warning_at:
         return
     is_leaf = first == served.verdict.path[0]
     subject = "the certificate" if is_leaf else "a CA certificate in the chain"

@@ -34,6 +34,10 @@ from acme_manager.errors import InvalidRequest
 # A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
 _EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
 _EXPIRY_WARNING_LIFETIME_DIVISOR = 5
+# A certificate that lasts longer than the usual three months of ACME may be purchased, and a purchase takes time. The
+# warning still has to start after the 30 days before expiry at which many programs renew, whatever the lifetime.
+_MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
+_PURCHASE_WARNING_SECONDS = 28 * SECONDS_PER_DAY
 
 _STUCK_RENEWAL_CODES = frozenset(
     {ConditionCode.FAILING, ConditionCode.NO_ISSUER, ConditionCode.UNRENEWABLE, ConditionCode.HELD}
@@ -174,9 +178,15 @@ def iter_obstacle_reasons(
             yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC))
 
 
-def compute_expiry_warning_time(begins: float, ends: float) -> float:
-    """Return from when a certificate that this server does not renew is at risk. Times are in Unix seconds."""
-    return ends - max(0, min(_EXPIRY_WARNING_SECONDS, (ends - begins) / _EXPIRY_WARNING_LIFETIME_DIVISOR))
+def compute_expiry_warning_time(begins: float, ends: float, *, is_managed: bool = False) -> float:
+    """Return from when a served or discovered certificate is at risk. Times are in Unix seconds.
+
+    A managed certificate needs no early warning, because it has its own renewal date or reminders.
+    """
+    lifetime = max(0, ends - begins)
+    may_need_purchase = not is_managed and lifetime > _MAX_USUAL_ACME_LIFETIME_SECONDS
+    period = _PURCHASE_WARNING_SECONDS if may_need_purchase else _EXPIRY_WARNING_SECONDS
+    return ends - min(period, lifetime / _EXPIRY_WARNING_LIFETIME_DIVISOR)
 
 
 def build_expiry_reason(expires_at: datetime, now: datetime, *, places: str, advice: str) -> HealthReason:

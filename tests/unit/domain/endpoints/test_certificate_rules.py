@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.client_validation import TrustStore, validate_as_client
 from acme_manager.domain.endpoints.certificate_rules import ServedChain, find_certificate_problems
 from tests.fakes.hierarchy import make_ca
@@ -35,3 +36,19 @@ def test_client_certificate_on_a_server_is_an_outage(usage: x509.ObjectIdentifie
     verdict = validate_as_client(chain, NOW, trust=TrustStore([ROOT.certificate]))
     problems = find_certificate_problems(ServedChain(verdict=verdict), NOW, allow_untrusted=False)
     assert [problem.is_outage for problem in problems] == outages
+
+
+@pytest.mark.parametrize(
+    ("lifetime_days", "is_managed", "warning_days"),
+    [(397, False, 28), (199, False, 28), (100, False, 20), (90, False, 14), (45, False, 9), (365, True, 14)],
+)
+def test_expiry_warning_is_early_only_if_a_purchase_may_be_needed(
+    lifetime_days: int, is_managed: bool, warning_days: int
+) -> None:
+    end = NOW + timedelta(days=warning_days)
+    pem = sign_csr(OWN_CSR, ca=ROOT, start=end - timedelta(days=lifetime_days), end=end, serial=1)
+    verdict = validate_as_client(x509.load_pem_x509_certificates(pem), NOW, trust=TrustStore([ROOT.certificate]))
+    served = ServedChain(verdict=verdict, managed=Certificate(serial="1") if is_managed else None)
+    assert not find_certificate_problems(served, NOW - timedelta(seconds=1), allow_untrusted=False)
+    (problem,) = find_certificate_problems(served, NOW, allow_untrusted=False)
+    assert problem.code == "endpoint_expiring"

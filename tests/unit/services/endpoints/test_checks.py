@@ -65,10 +65,10 @@ async def test_a_fault_at_one_address_is_reported_everywhere_until_it_is_fixed()
 
 async def test_accepting_untrusted_certificates_still_reports_their_expiry() -> None:
     async with open_monitor() as monitor:
-        monitor.network.servers["127.0.0.1"] = to_pem(OTHER_CA.issue("printer", end=NOW + timedelta(days=20)))
+        monitor.network.servers["127.0.0.1"] = to_pem(OTHER_CA.issue("printer", end=NOW + timedelta(days=30)))
         await monitor.add(allow_untrusted=True)
         assert await monitor.run_checks() == HEALTHY
-        assert await monitor.run_checks(days=7) == ("at_risk", ["endpoint_expiring"])
+        assert await monitor.run_checks(days=17) == ("at_risk", ["endpoint_expiring"])
         monitor.api.services.clock.at += timedelta(days=13)
         assert await monitor.send("GET", "endpoints?health=outage"), "the expiry needs no further check"
 
