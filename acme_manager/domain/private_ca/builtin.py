@@ -61,10 +61,13 @@ def split_ca_bundle(bundle: str) -> list[str]:
     return _CA_PEM_ENTRY.findall(bundle)
 
 
-def rotate_ca_bundle_if_due(bundle: str, now: datetime, crl_base_url: str = "") -> str:
+def rotate_ca_bundle_if_due(
+    bundle: str, now: datetime, crl_base_url: str = "", *, require_crl_url: bool = False
+) -> str:
     """Return the bundle with a new root or intermediate if one is missing or will be needed soon.
 
-    With `crl_base_url`, a new intermediate names the CRL of its root.
+    With `crl_base_url`, a new intermediate names the CRL of its root. With `require_crl_url` too, an intermediate that
+    names no CRL is due.
     """
     entries = split_ca_bundle(bundle)
     if CRL_PEM_BLOCK.sub("", bundle) and not (entries and "PRIVATE KEY" in entries[0]):
@@ -74,11 +77,18 @@ def rotate_ca_bundle_if_due(bundle: str, now: datetime, crl_base_url: str = "") 
     later_certificates = map(_load_ca_certificate, entries[1:])
     # A certificate that is not valid yet was created by a clock that was ahead.
     newest = [certificate for certificate in later_certificates if certificate.not_valid_before_utc <= now][-1:]
-    if len(entries) == 1 or (newest and newest[0].not_valid_after_utc - now < _INTERMEDIATE_ROTATION_MARGIN):
+    expires_soon = newest and newest[0].not_valid_after_utc - now < _INTERMEDIATE_ROTATION_MARGIN
+    lacks_crl_url = require_crl_url and crl_base_url and not _has_crl_url(entries[-1])
+    if len(entries) == 1 or expires_soon or lacks_crl_url:
         entries.append(
             _create_ca_certificate("CA", entries[0], now - _BACKDATING, _INTERMEDIATE_LIFETIME, crl_base_url)
         )
     return "".join(entries)
+
+
+def _has_crl_url(ca_pem: str) -> bool:
+    extensions = _load_ca_certificate(ca_pem).extensions
+    return any(isinstance(extension.value, x509.CRLDistributionPoints) for extension in extensions)
 
 
 def add_new_root_to_bundle(bundle: str, now: datetime, crl_base_url: str = "") -> str:

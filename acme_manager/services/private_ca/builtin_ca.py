@@ -79,7 +79,10 @@ class BuiltinCaMaintainer:
         records = self._ca_records
         now = self._deps.clock.now()
         stored_bundle = await records.read_builtin_bundle()
-        bundle = rotate_ca_bundle_if_due(stored_bundle, now, config.crl_base_url)
+        # The URL's default, `ui.external_url`, is set for other reasons, and must not replace an intermediate.
+        bundle = rotate_ca_bundle_if_due(
+            stored_bundle, now, config.crl_base_url, require_crl_url=bool(config.common.crl_base_url)
+        )
         if bundle != stored_bundle:
             await records.replace_builtin_bundle(stored_bundle, bundle)
             _log.info(

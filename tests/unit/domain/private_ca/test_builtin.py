@@ -67,6 +67,21 @@ def test_intermediate_created_with_fast_clock_leaves_no_gap() -> None:
         assert signer.not_valid_before_utc <= now < signer.not_valid_after_utc - MAX_LEAF_LIFETIME
 
 
+def test_required_crl_url_rotates_an_intermediate_without_a_url_once() -> None:
+    url = "http://acme.example.com"
+    original = rotate_ca_bundle_if_due("", START)
+    now = START + DAY
+    assert rotate_ca_bundle_if_due(original, now, url) == original
+    bundle = rotate_ca_bundle_if_due(original, now, url, require_crl_url=True)
+    assert select_signing_intermediate(bundle, now) in original
+    signer = certificate(select_signing_intermediate(bundle, now + INTERMEDIATE_ACTIVATION_DELAY))
+    signer.verify_directly_issued_by(certificate(original))
+    (point,) = signer.extensions.get_extension_for_class(x509.CRLDistributionPoints).value
+    assert point.full_name[0].value.startswith(f"{url}/crl/")
+    # The next leader may have another clock and another URL.
+    assert rotate_ca_bundle_if_due(bundle, START, f"{url}:8989", require_crl_url=True) == bundle
+
+
 def test_path_length_is_one_for_root_and_zero_for_intermediates() -> None:
     certificates = [certificate(entry) for entry in split_ca_bundle(rotate_ca_bundle_if_due("", START))]
     certificates.append(x509.load_pem_x509_csr(prepare_intermediate_csr("")[1].encode()))  # type: ignore[arg-type]
