@@ -223,7 +223,7 @@ def _plan_declaration(
             yield Change("update", kind, name, declaration.settings, changed_keys, existing, note)
         return
     if kind is CERTIFICATE:
-        note = "is reissued"
+        note = "; ".join(["is reissued", *result.get("warnings", ())])
     elif "duration" in changed_keys:
         note = "gets a new secret, and the old secret stops working"
     else:

@@ -19,6 +19,7 @@ from acme_manager.domain.access.restrictions import build_administrator_token, l
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
 from acme_manager.domain.certificates.certificate import (
+    IMPORTED_ISSUER,
     METADATA_ONLY_FIELDS,
     REQUEST_FIELDS,
     RESERVED_OWNER_MESSAGE,
@@ -353,6 +354,7 @@ class DeclarationChecker:
             result.moved_from = source.key
             if current is None or current.issued_at < source.issued_at:  # an interrupted move keeps the newest copy
                 current = moved
+        self._warn_about_renewal_issuer(declared_id, params.issuer, current, result)
         if current is None:
             requested = self._certificates.validate_request_params(caller, params)
             result.id = requested.key
@@ -374,6 +376,17 @@ class DeclarationChecker:
         if source.owner != owner:
             return ordered or current
         return ordered and replace(ordered, name=source.name)  # the owner already has these names, within the quota
+
+    def _warn_about_renewal_issuer(
+        self, declared_id: CertificateId, issuer: str, current: Certificate | None, result: DeclarationResult
+    ) -> None:
+        """Explain why declaring the issuer that already renews a certificate orders another certificate."""
+        existing = current or self._find_visible_certificate(replace(declared_id, issuer=IMPORTED_ISSUER).key)
+        if existing is not None and existing.moved_to and existing.moved_to == issuer:
+            result.warnings.append(
+                f"'{existing.moved_to}' already renews this certificate, which hosts and tokens know by its original "
+                f"issuer. To keep the certificate, write 'issuer: {existing.issuer}'"
+            )
 
     def _compare_settings(
         self, current: Certificate, params: CertificateParams, result: DeclarationResult

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
@@ -164,3 +165,17 @@ async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
         result = await site.run("apply", describe("owner: web, name: new, moved_from: web/www"), "--yes")
         assert ("--allow-in-use" in result.stderr) != only_installs
         assert site.list_certificates() == ["web/new" if only_installs else "web/www"]
+
+
+@pytest.mark.parametrize("keys", ["owner: web", "owner: web, name: www"])
+async def test_plan_says_how_to_keep_an_imported_certificate_that_renews_automatically(keys):
+    async with open_site() as site:
+        text = describe(keys).replace("max_certificates: 1", "max_certificates: 3")
+        await site.apply(text.replace("a.example", "b.example"))
+        certificates = site.server.api.world.state.certificates
+        ((_, issued),) = certificates.items()
+        automated = replace(issued, domain="a.example", issuer="imported", moved_to="test")
+        certificates.put(automated.key, automated)
+        result = await site.run("diff", text)
+        assert "write 'issuer: imported'" in result.stdout + result.stderr
+        assert (await site.run("diff", text.replace("issuer: test", "issuer: imported"))).exit_code == 0
