@@ -96,10 +96,11 @@ def _create_or_update_installation(flags: InitFlags) -> int:
         places, InitQuestionnaire(flags, SettingPrompter(variables=load_environment_with_file(flags.variables)))
     )
     if not places.config.exists():
-        introduction = f"This command creates {places.config} and the files that hold its secrets."
         if writer.questions.dialogue.is_interactive:
-            introduction += " Press Enter to accept the default answer shown in [brackets]."
-        print(introduction)
+            print(
+                f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept the "
+                "default answer shown in [brackets]."
+            )
         issuer_name = writer.create_installation()
         if flags.dry_run:
             return 0

@@ -110,6 +110,7 @@ def run_and_print_errors(command: Callable[[], int]) -> int:
         errors = flatten_exception_group(error)
         if not all(isinstance(leaf, AcmeManagerError | OSError) for leaf in errors):
             raise
+        sys.stdout.flush()  # in a log of both streams, the error has to come last
         for leaf in errors:
             messages: Sequence[object] = leaf.validation_errors if isinstance(leaf, InvalidRequest) else [leaf]
             if isinstance(leaf, ConfigInvalid):

@@ -153,6 +153,11 @@ def _check_value(field: DnsProviderField, value: str) -> None:
         raise ValueError("is required")
     if count_utf8_bytes(value) > max_bytes:
         raise ValueError(f"must have at most {max_bytes} bytes")
+    if field.name == "RFC2136_TSIG_SECRET" and "{" in value:
+        raise ValueError(
+            "is a whole BIND key file: give only the text between the quotes after 'secret'. The key's name and "
+            "algorithm have their own fields"
+        )
     if not ("".join(value.split()) if field.multiline else value).isprintable():
         raise ValueError("contains a line break or an invisible character: copy the value again as plain text")
     if not field.secret and contains_private_key(value):

@@ -341,6 +341,11 @@ def read_tsig_key(variables: ProviderVariableReader) -> Key | None:
     secret = variables.read_string("TSIG_SECRET")
     if not (name and secret):
         return None
+    if _KEY_STATEMENT_PATTERN.search(secret):
+        variables.add_error(
+            "TSIG_SECRET", "the value is a whole BIND key file: set RFC2136_TSIG_FILE to its path instead"
+        )
+        return None
     algorithm = variables.read_string("TSIG_ALGORITHM", "hmac-sha1")
     return _create_tsig_key(variables, ("TSIG_KEY", name), ("TSIG_SECRET", secret), ("TSIG_ALGORITHM", algorithm))
 

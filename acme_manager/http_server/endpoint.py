@@ -24,6 +24,7 @@ TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this s
 
 
 _PIPE_TO_SHELL = " | sudo sh"
+_SUDO_UNLESS_ROOT = "$(test $(id -u) = 0 || echo sudo)"  # a minimal system has no sudo
 
 
 class ServerEndpoint(msgspec.Struct, frozen=True):
@@ -116,10 +117,8 @@ def make_command_unattended(command: str) -> str:
 
     A shell that gets no script would succeed.
     """
-    return (
-        f"({command.removesuffix(_PIPE_TO_SHELL)} --retry 9 --retry-connrefused || echo exit 1){_PIPE_TO_SHELL} -s -- "
-        "-yes"
-    )
+    download = f"{command.removesuffix(_PIPE_TO_SHELL)} --retry 9 --retry-connrefused"
+    return f"({download} || echo exit 1) | {_SUDO_UNLESS_ROOT} sh -s -- -yes"
 
 
 def _build_curl_command(path: str) -> str:

@@ -100,6 +100,9 @@ async def test_invalid_entries_are_refused():
             {"fields": FIELDS | {"RFC2136_TSIG_SECRET": f"{SECRET}!"}},
         ):
             await send(api, "PUT /dns/credentials/zone", 400, DNS | change)
+        for line_break in ("\n", ""):  # a browser removes line breaks from a password field
+            fields = FIELDS | {"RFC2136_TSIG_SECRET": f'key "acme" {{{line_break} secret "{SECRET}"; }};'}
+            assert "BIND key file" in await send(api, "PUT /dns/credentials/zone", 400, DNS | {"fields": fields})
         assert (await api.world.storage.get(RECORD_PATH)).value is None
 
 

@@ -51,6 +51,12 @@ def content() -> dict[str, dict[str, dict[str, str]]]:
     return yaml.safe_load(Path("config.yml").read_text())
 
 
+def test_unattended_failure_announces_no_files(run: Run) -> None:
+    code, output = run(*VAULT)
+    assert code == 1
+    assert "This command creates" not in output
+
+
 def test_the_flags_and_the_environment_can_answer_everything(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RFC2136_NAMESERVER", "192.0.2.1")
     monkeypatch.setenv("RFC2136_TSIG_KEY", "me")

@@ -58,6 +58,11 @@ def test_both_families_of_variables_work_and_the_providers_own_wins() -> None:
     assert read_rfc2136_settings(environ, "dnsupdate").host == "192.0.2.2"
 
 
+def test_key_file_as_secret_points_to_the_variable_for_files() -> None:
+    key = {"RFC2136_TSIG_KEY": "acme", "RFC2136_TSIG_SECRET": f'key "acme" {{ secret "{SECRET}"; }};'}
+    assert "RFC2136_TSIG_FILE" in validation_errors({**NAMESERVER, **key})["RFC2136_TSIG_SECRET"]
+
+
 def test_all_invalid_variables_are_reported_together() -> None:
     environ = {
         **NAMESERVER,

@@ -118,14 +118,19 @@ async def test_unattended_command_waits_for_network_and_fails_without_response(t
         assert line.removesuffix(" | sudo sh") in unattended
         done = page.id("unattended").all("code")[0].text  # the token exists after any certificate has been set up
         assert done == "creates: /var/lib/acme-manager-client/certificates/test/example.com.key"
-    for name, lines in {"sudo": '"$@"', "curl": 'echo "$@" >&2; echo "$SCRIPT"; exit "$CODE"'}.items():
+    programs = {
+        "sudo": 'VIA=sudo "$@"',
+        "id": 'echo "${USER_ID:-0}"',
+        "curl": 'echo "$@" >&2; echo "$SCRIPT"; exit "$CODE"',
+    }
+    for name, lines in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     path = f"{tmp_path}:{os.environ['PATH']}"
     assert "--retry" in run_aborting_script(unattended, PATH=path, SCRIPT="", CODE="7")
-    assert run_aborting_script(unattended, PATH=path, SCRIPT='echo "got $*" >&2; exit 1', CODE="0").endswith(
-        "got -yes\n"
-    )
+    script = 'echo "${VIA:-directly} $*" >&2; exit 1'
+    for user_id, output in (("0", "directly -yes\n"), ("1000", "sudo -yes\n")):
+        assert run_aborting_script(unattended, PATH=path, SCRIPT=script, CODE="0", USER_ID=user_id).endswith(output)
 
 
 async def test_install_command_pins_server_key_without_proxy_and_requires_tls() -> None:
