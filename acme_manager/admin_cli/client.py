@@ -14,7 +14,7 @@ from urllib.parse import quote, urlencode, urlsplit
 from acme_manager import __version__
 from acme_manager.admin_cli.connection import Connection, UntrustedServer, describe_network_error
 from acme_manager.admin_cli.contexts import Context
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput, NoAccess
+from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, InvalidInput, NoAccess
 from acme_manager.server_url import API_PATH
 
 JsonObject = dict[str, Any]
@@ -129,10 +129,12 @@ class ApiClient:
         body: object = None,
         headers: Mapping[str, str] | None = None,
         timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS,
+        is_repeatable: bool = False,
     ) -> Response:
         """Send a request, and repeat it a few times while the cluster reports that it was not processed.
 
         `query` leaves out None, False and empty values, and repeats a parameter for each item of a list or tuple.
+        If a kept-alive connection is lost, only a GET request or a request with `is_repeatable` is sent again.
         """
         target = API_PATH + path + _encode_query(query or {})
         content = None if body is None else json.dumps(body).encode()
@@ -141,8 +143,14 @@ class ApiClient:
         attempt = 1
         while True:
             connection = self._get_connection()
-            with _open_response(connection, method, target, all_headers, content, timeout) as opened:
-                response = _read_response(opened)
+            is_reused = connection.has_responded
+            try:
+                with _open_response(connection, method, target, all_headers, content, timeout) as opened:
+                    response = _read_response(opened)
+            except ConnectionLost:
+                if is_reused and (is_repeatable or method == "GET"):
+                    continue  # on a new connection, so only once
+                raise
             if response.status < 300:
                 return response
             error = _build_response_error(response, connection.url)
@@ -235,13 +243,15 @@ def _open_response(
     except (OSError, http.client.HTTPException) as error:
         connection.close()
         advice = ["Try again." if method == "GET" else "Check whether the change was made before you try again."]
+        message = f"no response from {connection.url}: {describe_network_error(error)}"
         if isinstance(error, TimeoutError):
             advice.append(f"To wait longer than {timeout:g} seconds, use --timeout.")
-        elif connection.url.startswith("https:"):
+            raise NoAccess(message, " ".join(advice)) from None
+        if connection.has_responded:
+            raise ConnectionLost(message, " ".join(advice)) from None
+        if connection.url.startswith("https:"):  # with TLS 1.3, the refusal follows the handshake
             advice.append("If the server requires a client certificate, log in with --client-cert-file.")
-        raise NoAccess(
-            f"no response from {connection.url}: {describe_network_error(error)}", " ".join(advice)
-        ) from None
+        raise NoAccess(message, " ".join(advice)) from None
 
 
 def _read_response(response: http.client.HTTPResponse) -> Response:

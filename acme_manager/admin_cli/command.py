@@ -25,6 +25,8 @@ _MAX_TIMEOUT_SECONDS = 86400
 _SELECTING_OPTIONS = frozenset(
     {"--owner", "--issuer", "--serial", "--serial-file", "--file", "--plan", "--deletion-id"}
 )
+_OUTPUT_FORMATS = ("json", "table")
+_FORMATS_OF_OTHER_TOOLS = ("csv", "jsonl", "wide", "yaml", "yml")
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 
@@ -45,8 +47,8 @@ class _OutputFormatOption(GlobalOption):
     """`-o json`, as in kubectl."""
 
     def __init__(self) -> None:
-        help_text = "'-o json' is the same as --json. In commands that write a file, -o names that file instead."
-        super().__init__("-o", "--output", "output_format", type=click.Choice(["json", "table"]), help=help_text)
+        help_text = "'-o json' is the same as --json. In commands that write a file, '-o FILE' names that file."
+        super().__init__("-o", "--output", "output_format", type=click.Choice(_OUTPUT_FORMATS), help=help_text)
 
     @staticmethod
     def _store(ctx: click.Context, _parameter: click.Parameter, value: object) -> None:
@@ -143,8 +145,24 @@ class Command(click.Command):
             raise click.UsageError(error.message + _format_suggestion(error.option_name, names), ctx) from None
         if not ctx.resilient_parsing:
             self._reject_empty_selection(ctx)
-            _warn_about_format_as_file_name(ctx.params.get("output"))
+            self._apply_output_format(ctx)
         return remaining
+
+    def _apply_output_format(self, ctx: click.Context) -> None:
+        """Give `-o json` its usual meaning in a command whose -o can also name a file."""
+        session = ctx.ensure_object(Session)
+        value = ctx.params.get("output") or ""
+        if value in _OUTPUT_FORMATS:
+            session.json = value == "json"
+            default = next(parameter.default for parameter in self.params if parameter.name == "output")
+            ctx.params["output"] = default if isinstance(default, str) else None
+        elif value.lower() in {*_OUTPUT_FORMATS, *_FORMATS_OF_OTHER_TOOLS}:
+            raise click.UsageError(
+                f"-o takes json, table or a file name. For a file named '{value}', use -o ./{value}", ctx
+            )
+        is_csv = ctx.params.get("as_csv") or "csv" in {ctx.params.get("format"), ctx.params.get("file_format")}
+        if session.json and is_csv:
+            print_note("Warning: both JSON and CSV were requested. The result is CSV.", "yellow")
 
     def _reject_empty_selection(self, ctx: click.Context) -> None:
         """In a command that asks for confirmation, keep an unset shell variable from widening the selection."""
@@ -204,11 +222,6 @@ class Group(Command, click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names of the commands."""
         return list(self.commands)
-
-
-def _warn_about_format_as_file_name(output: object) -> None:
-    if output in {"json", "table", "yaml"}:
-        print_note(f"Warning: in this command, -o names the file ./{output}. To print JSON, use --json.", "yellow")
 
 
 def _format_suggestion(typed_name: str, valid_names: list[str]) -> str:

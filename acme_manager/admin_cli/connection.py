@@ -35,6 +35,7 @@ class Connection:
     def __init__(self, url: str, context: Context, *, verify: bool = True) -> None:
         """Connect to a node. Raises CliError."""
         self.url = url
+        self.has_responded = False
         parts = urlsplit(url)
         is_https = parts.scheme == "https"
         if context.pinned_keys and not is_https:
@@ -106,7 +107,9 @@ class Connection:
         self._http.sock.settimeout(timeout_seconds)
         encoded_headers = {name: value.encode() for name, value in {**headers, **self._proxy_headers}.items()}
         self._http.request(method, self._target_prefix + target, body, encoded_headers)
-        return self._http.getresponse()
+        response = self._http.getresponse()
+        self.has_responded = True
+        return response
 
     def close(self) -> None:
         """Close the connection."""

@@ -52,6 +52,10 @@ class NoAccess(CliError):
         super().__init__(message, advice, exit_code=ExitCode.NO_ACCESS)
 
 
+class ConnectionLost(NoAccess):
+    """A connection on which the server had responded was closed. The server may still accept new connections."""
+
+
 _ADVICE_BY_PROBLEM_TYPE = {
     "not-authenticated": "Run 'acme-manager login' with a valid admin API key or API token, or correct "
     "ACME_MANAGER_API_KEY or ACME_MANAGER_TOKEN. 'acme-manager context show' shows which credentials are in use.",

@@ -7,6 +7,7 @@ from http import HTTPStatus
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
 from acme_manager.admin_cli.errors import ApiError
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.text import format_time
 
 DEFAULT_KEY_TYPE = "ec256"  # of a certificate that sets no key type
@@ -69,7 +70,7 @@ def describe_impact(impact: JsonObject) -> list[str]:
 
 
 def _describe_dependent(dependent: JsonObject) -> str:
-    details = ", ".join(filter(None, (dependent["service"], dependent["certificate"])))
+    details = ", ".join(filter(None, (dependent["service"], format_id(dependent["certificate"] or ""))))
     name = f"{dependent['name']} ({details})" if details else dependent["name"]
     outage = f" Outage: {format_time(dependent['outage_at'])}." if dependent["outage_at"] else ""
     return f"{name}: {dependent['effect']}{outage}"

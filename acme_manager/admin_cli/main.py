@@ -72,7 +72,7 @@ class _LazyCommands(Mapping[str, click.Command]):
 root = Group(
     PROGRAM_NAME,
     commands=_LazyCommands(),
-    help="""Manage certificates, tokens, teams and hosts on an ACME Manager server.
+    help="""Manage certificates, hosts and tokens on an ACME Manager server.
 
         Run 'acme-manager login' once. In a CI job, set ACME_MANAGER_URL, and ACME_MANAGER_API_KEY or
         ACME_MANAGER_TOKEN. For a server without a trusted certificate, also set ACME_MANAGER_PINNED_KEY or
@@ -87,7 +87,7 @@ root = Group(
         acme-manager login https://acme.example.com:8989
         acme-manager status
         acme-manager certificate list
-        acme-manager certificate request --help
+        acme-manager certificate request www.example.com
         """,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )

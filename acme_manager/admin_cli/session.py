@@ -7,8 +7,10 @@ from functools import cached_property
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.contexts import Context, select_context
-from acme_manager.admin_cli.errors import NoAccess
+from acme_manager.admin_cli.errors import CliError, NoAccess
 from acme_manager.admin_cli.output import Columns, print_items, print_json, print_line
+
+_SERVER_OWNER = "acme-server"  # of the server's own certificates
 
 
 class Session:
@@ -49,6 +51,14 @@ class Session:
             return self.create_client(self.context._replace(api_key=""))
         return self.client
 
+    @cached_property
+    def sole_owner(self) -> str:
+        """The only owner that the caller can see. Empty if there are several, or if the server doesn't tell."""
+        try:
+            return str(self.client.get("/whoami").get("default_owner", ""))
+        except CliError:  # the answer only shortens the output, perhaps of a change that has succeeded
+            return ""
+
     def print_result(self, document: object, message: str) -> None:
         """Print the result of a change: the document with `--json`, and otherwise the message."""
         if self.json:
@@ -64,11 +74,16 @@ class Session:
             print_text(document)
 
     def print_list(self, items: Sequence[JsonObject], columns: Columns, *, empty: str) -> None:
-        """Print a list: the items with `--json`, and otherwise a table."""
+        """Print a list: the items with `--json`, and otherwise a table, without a column for a sole owner."""
         if self.json:
             print_json(items)
-        else:
-            print_items(items, columns, empty=empty)
+            return
+        owner_field = columns.get("Owner")
+        if items and isinstance(owner_field, str) and self.sole_owner:
+            owners = {item.get(owner_field) for item in items}
+            if owners <= {self.sole_owner, _SERVER_OWNER, "", None}:
+                columns = {heading: source for heading, source in columns.items() if heading != "Owner"}
+        print_items(items, columns, empty=empty)
 
     def create_client(self, context: Context) -> ApiClient:
         """Return a client with its own connection, which is closed at the end of the run."""

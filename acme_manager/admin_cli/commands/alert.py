@@ -9,8 +9,10 @@ import click
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.commands.certificate_lookup import format_certificate_command
 from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.options import limit_option, search_argument
 from acme_manager.admin_cli.output import Columns, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
@@ -67,14 +69,14 @@ def print_alert(alert: JsonObject) -> None:
     if alert["remedy"]:
         lines.append(f"Fix: {alert['remedy']}")
     certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]
-    lines += [f"Details: {format_command('certificate', 'show', id)}" for id in certificate_ids]
+    lines += [f"Details: {format_certificate_command('show', id)}" for id in certificate_ids]
     if alert["certificate_count"] > _MAX_SUMMARIZED_CERTIFICATES:
         lines.append(f"All {alert['certificate_count']} certificates: acme-manager alert show {alert['id']}")
     for action in alert["actions"]:
         if action["name"] in {"retry", "dismiss"}:
             lines.append(f"{action['label']}: {format_command('alert', action['name'], alert['id'])}")
         elif action["name"] in {"renew", "restore"} and certificate_ids:
-            lines.append(f"{action['label']}: {format_command('certificate', action['name'], certificate_ids[0])}")
+            lines.append(f"{action['label']}: {format_certificate_command(action['name'], certificate_ids[0])}")
     for line in filter(None, lines):
         print_line("  " + adapt_advice_to_terminal(line).replace("\n", "\n  "))
 
@@ -112,7 +114,7 @@ def show_alert(session: Session, alert_id: str) -> None:
             ("Since", format_time_with_distance(alert["since"])),
             ("Outage", format_time_with_distance(alert["outage_at"])),
             ("Next attempt", format_time_with_distance(alert["next_attempt_at"])),
-            ("Certificates", [certificate["id"] for certificate in alert["certificates"]]),
+            ("Certificates", [format_id(certificate["id"]) for certificate in alert["certificates"]]),
             ("Runbook", alert["runbook"] and f"{session.context.urls[0]}/{alert['runbook'].lstrip('/')}"),
         ]
     )

@@ -6,7 +6,10 @@ import click
 
 from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate_lookup import parse_certificate_id
+from acme_manager.admin_cli.commands.certificate_lookup import (
+    list_readable_ids,
+    select_certificate,
+)
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
@@ -29,7 +32,7 @@ _COLUMNS: Columns = {
 
 group = Group(
     "approval",
-    help="""Approve or deny requests for names that a team protects.
+    help="""Approve or deny requests for protected names.
 
     To ask for another team's name, run 'acme-manager certificate request' with --purpose.
     """,
@@ -152,17 +155,17 @@ def list_queued_certificates(session: Session) -> None:
 
 
 @group.command("cancel", examples="acme-manager approval cancel checkout/letsencrypt/api.pay.example.com")
-@click.argument("certificate_id", metavar="CERTIFICATE_ID")
+@click.argument("certificate")
 @confirmation_options
 @click.pass_obj
-def cancel_queued_certificate(session: Session, certificate_id: str, yes: bool) -> None:
+def cancel_queued_certificate(session: Session, certificate: str, yes: bool) -> None:
     """Remove a waiting certificate from the queue, so that it is not issued after the approval."""
-    reference = parse_certificate_id(certificate_id)
+    reference = select_certificate(list_readable_ids(session.client, "/approvals/queued", {}), certificate)
     if reference is None:
-        raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", "Run 'acme-manager approval queue'.")
+        raise InvalidInput(f"no request for '{certificate}' is waiting", "Run 'acme-manager approval queue'.")
     if session.is_dry_run:
         certificates = [queued["certificate"] for queued in session.client.get_all("/approvals/queued")]
-        require_listed(certificates, "id", reference.id, f"no request for {reference.id} is waiting")
-    confirm_action(session, f"Cancel the request for {reference.id}", yes=yes)
+        require_listed(certificates, "id", reference.id, f"no request for {reference.label} is waiting")
+    confirm_action(session, f"Cancel the request for {reference.label}", yes=yes)
     session.client.delete("/approvals/queued", reference.query)
-    session.print_result({"id": reference.id}, f"Canceled the request for {reference.id}.")
+    session.print_result({"id": reference.id}, f"Canceled the request for {reference.label}.")

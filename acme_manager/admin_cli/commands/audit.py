@@ -8,9 +8,15 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.commands.certificate_lookup import (
+    CertificateNotFound,
+    find_certificate,
+    find_deleted_certificate,
+)
 from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.object_names import format_id, format_owner
 from acme_manager.admin_cli.options import combine_options, output_option, parse_time_option, search_argument
 from acme_manager.admin_cli.output import (
     Colored,
@@ -37,11 +43,11 @@ group = Group(
 )
 _filter_options = combine_options(
     search_argument,
-    click.option("--action", metavar="ACTION", help="Only an action, command or group: team.delete, dns."),
+    click.option("--action", metavar="ACTION", help="Only an action, command or group: token.revoke, dns."),
     click.option("--actor", metavar="TEXT", help="Only entries of a user, token or API key with this name or ID."),
     click.option("--object", metavar="TEXT", help="Only entries whose certificate or other object contains this text."),
     click.option("--owner", metavar="OWNER", help="Only entries of this owner."),
-    click.option("--history", metavar="ID", help="Only the certificate with this full ID, also under earlier IDs."),
+    click.option("--history", metavar="CERTIFICATE", help="Only this certificate, also under earlier IDs."),
     click.option(
         "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age, such as 7d."
     ),
@@ -54,17 +60,28 @@ _filter_options = combine_options(
 )
 
 
-def _build_query(words: tuple[str, ...], through: datetime | None, **filters: str | None) -> dict[str, str | None]:
+def _find_history_id(client: ApiClient, certificate: str) -> str:
+    try:
+        return find_certificate(client, certificate, None, None).id
+    except CertificateNotFound:
+        return find_deleted_certificate(client, certificate, None, None).id
+
+
+def _build_query(
+    session: Session, words: tuple[str, ...], through: datetime | None, **filters: str | None
+) -> dict[str, str | None]:
     if through is not None:
         if filters["until"]:
             raise click.UsageError("--until and --through both end the period: use only one of these options")
         filters["until"] = f"{through.date()}T23:59:59.999Z"
+    if filters["history"]:
+        filters["history"] = _find_history_id(session.client, filters["history"])
     return {**filters, "q": " ".join(words)}
 
 
 def _describe_actor(entry: JsonObject) -> str:
     """Return the actor as the web UI shows it. A server of an earlier release sends only the stored fields."""
-    return str(entry.get("actor_name") or entry.get("purpose") or entry.get("actor", ""))
+    return format_id(entry.get("actor_name") or entry.get("purpose") or entry.get("actor", ""))
 
 
 def _describe_result(entry: JsonObject) -> Colored:
@@ -77,14 +94,25 @@ def _describe_result(entry: JsonObject) -> Colored:
 
 def _print_entry_details(entry: JsonObject) -> None:
     print_heading(f"{format_time(entry['at'])}  {entry.get('event', entry['action'])}")
-    labels = {name: name.replace("_id", "_ID").replace("_", " ") for name in entry if name not in {"at", "event"}}
-    print_fields((label[0].upper() + label[1:], entry[name]) for name, label in labels.items())
+    fields = {name: value for name, value in entry.items() if name not in {"at", "event", "actor_name"}}
+    for name in ("actor", "purpose", "actor_token_name"):
+        if fields.get(name, "") in entry.get("actor_name", ""):
+            fields.pop(name, None)
+    fields["actor_id"] = fields.pop("actor", "")
+    fields["owner"] = format_owner(entry.get("owner"))
+    for name in ("object", "object_token_name"):
+        fields[name] = format_id(entry.get(name, ""))
+    fields = {"actor": _describe_actor(entry), **fields}
+    labels = {name: name.replace("_id", "_ID").replace("_", " ") for name in fields}
+    print_fields((label[0].upper() + label[1:], fields[name]) for name, label in labels.items())
 
 
 _COLUMNS: Columns = {
     "Time": lambda entry: format_time(entry["at"]),
     "Action": "action",
-    "Object": lambda entry: entry.get("object_token_name") or entry.get("alert_title") or entry.get("object"),
+    "Object": lambda entry: format_id(
+        entry.get("object_token_name") or entry.get("alert_title") or entry.get("object", "")
+    ),
     "Actor": _describe_actor,
     "Result": _describe_result,
 }
@@ -102,8 +130,11 @@ _COLUMNS: Columns = {
 @click.option("--details", is_flag=True, help="Show all fields of each entry, such as its changes, error and source.")
 @click.pass_obj
 def list_entries(session: Session, /, words: tuple[str, ...], limit: int, details: bool, **filters: Any) -> int:
-    """Search the audit log, newest entry first. A token sees only its owner's entries."""
-    query = _build_query(words, **filters)
+    """Search the audit log, newest entry first.
+
+    A token sees only its owner's entries.
+    """
+    query = _build_query(session, words, **filters)
     entries: list[JsonObject] = []
     page: JsonObject = {"complete": False}
     with show_progress("Searching the audit log"):
@@ -133,7 +164,7 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int, detail
 @click.pass_obj
 def export_entries(session: Session, /, words: tuple[str, ...], output: str, format: str, **filters: Any) -> None:
     """Export all matching entries. A file is written only if the export is complete."""
-    query = _build_query(words, **filters)
+    query = _build_query(session, words, **filters)
     notice = session.client.get("/audit", {**query, "limit": 1}).get("notice") if any(query.values()) else ""
     print_or_save(session.client.stream("/audit/export", {**query, "format": format}), output)
     if notice:  # the file has no place for a warning about a mistyped filter

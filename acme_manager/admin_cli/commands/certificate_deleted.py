@@ -6,6 +6,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.options import limit_option, search_argument
 from acme_manager.admin_cli.output import Columns, print_note
 from acme_manager.admin_cli.session import Session
@@ -27,7 +28,7 @@ def _describe_key_holder(entry: JsonObject) -> str:
 
 
 _COLUMNS: Columns = {
-    "ID": lambda entry: entry["certificate"]["id"],
+    "ID": lambda entry: format_id(entry["certificate"]["id"]),
     "Deletion ID": lambda entry: entry.get("deletion_id", ""),
     "Names": "names",
     "Deleted": lambda entry: format_time(entry["deleted_at"]),
@@ -42,7 +43,7 @@ _COLUMNS: Columns = {
     "list-deleted",
     examples="""
     acme-manager certificate list-deleted
-    acme-manager certificate list-deleted www.example.com --owner web
+    acme-manager certificate list-deleted www.example.com
     """,
 )
 @search_argument

@@ -9,7 +9,13 @@ import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, find_certificate
+from acme_manager.admin_cli.commands.certificate_lookup import (
+    CertificateNotFound,
+    CertificateRef,
+    find_certificate,
+    list_readable_ids,
+    select_certificate,
+)
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,
@@ -23,6 +29,7 @@ from acme_manager.admin_cli.durations import convert_day_range
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
 from acme_manager.admin_cli.files import read_input_file, read_secret_file
 from acme_manager.admin_cli.impact import is_noteworthy
+from acme_manager.admin_cli.object_names import format_id, format_owner, split_owner
 from acme_manager.admin_cli.options import KEY_TYPES, limit_option, list_option, normalize_key_type, omit_unset
 from acme_manager.admin_cli.output import Columns, can_prompt, print_note, read_secret, show_progress
 from acme_manager.admin_cli.session import Session
@@ -30,7 +37,7 @@ from acme_manager.admin_cli.text import format_command, format_relative_time, fo
 
 _IMPORTED_ISSUER = "imported"
 _CSR_COLUMNS: Columns = {
-    "ID": "id",
+    "ID": lambda csr: format_id(csr["id"]),
     "Names": "names",
     "Key on": "key_source",
     "Created": lambda csr: format_relative_time(csr["created_at"]),
@@ -49,16 +56,16 @@ def _require_text(value: str) -> str:
 @command(
     "import",
     examples="""
-    acme-manager certificate import shop.pfx --owner web --name shop
+    acme-manager certificate import shop.pfx --name shop
     acme-manager certificate import shop.key chain.p7b shop.cer --name shop --renewal-note 'Order in the CA portal'
     # The CA's answer to 'certificate csr' needs no key and no name
-    acme-manager certificate import download.zip --owner web
+    acme-manager certificate import download.zip
     # Go back to an earlier version, whose key the server still has
-    acme-manager certificate import last-year.crt chain.p7b --owner web --name shop
+    acme-manager certificate import last-year.crt chain.p7b --name shop
     """,
 )
 @click.argument("file_names", nargs=-1, required=True, type=click.Path(readable=False), metavar="FILE...")
-@click.option("--owner", metavar="OWNER", help="The team or service that owns the certificate. For administrators.")
+@click.option("--owner", metavar="OWNER", help="Needed only if the server has several owners.")
 @click.option(
     "--name",
     type=_require_text,
@@ -108,11 +115,9 @@ def import_certificate(
     files are sent to the server. The command asks for confirmation if, for example, names would be dropped. If
     hosts or clients use these names, --yes also needs --allow-in-use.
     """
+    if settings["name"]:
+        owner, settings["name"] = split_owner(settings["name"], owner)
     client = session.client if owner else session.token_client
-    if client.is_admin and not owner:
-        raise InvalidInput(
-            "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
-        )
     allow_in_use = settings.pop("allow_in_use")
     body = {
         **omit_unset(settings),
@@ -133,7 +138,7 @@ def import_certificate(
         preview = _post(client, "/certificate/import", owner, {**body, "preview": True})
 
     body = _choose_defaults(preview) | body
-    action = f"Import {preview['id']}, valid until {format_time(preview['settings']['expires'])}"
+    action = f"Import {format_id(preview['id'])}, valid until {format_time(preview['settings']['expires'])}"
     warnings = [f"Warning: {warning}" for warning in preview["warnings"]]
     impact = preview.get("impact")
     impacts = [impact] if impact and impact["in_use"] else []
@@ -145,7 +150,8 @@ def import_certificate(
     if warnings:
         confirm_action(session, action, yes=yes, objects=warnings, impacts=impacts)
     result = _post(client, "/certificate/import", owner, {**body, "accept_warnings": bool(warnings)})
-    session.print_result(result, f"Imported {result['id']}, valid until {format_time(result['settings']['expires'])}.")
+    expires = format_time(result["settings"]["expires"])
+    session.print_result(result, f"Imported {format_id(result['id'])}, valid until {expires}.")
     if result["previous_needs_revocation"]:
         print_note("The previous certificate is still valid: revoke it at its CA now.", "yellow")
 
@@ -154,9 +160,9 @@ def import_certificate(
     "csr",
     examples="""
     # For the next purchase
-    acme-manager certificate csr web/shop > shop.csr
+    acme-manager certificate csr shop > shop.csr
     # For a new certificate
-    acme-manager certificate csr web/shop --domain shop.example.com --key-type rsa3072 --subject 'O=Example Inc,C=US'
+    acme-manager certificate csr shop.example.com --key-type rsa3072 --subject 'O=Example Inc,C=US'
     """,
 )
 @click.argument("certificate")
@@ -170,19 +176,35 @@ def print_csr(
 ) -> None:
     """Print the certificate signing request (CSR) for a certificate that you will import.
 
-    For a new certificate, CERTIFICATE is OWNER/NAME. The server generates and keeps the key, unless a host's agent has
-    the key. The command prints the same CSR until you import its certificate, or cancel the CSR.
+    For a new certificate, give its domain, or a name and --domain. The server generates and keeps the key, unless a
+    host's agent has the key. The command prints the same CSR until you import its certificate, or cancel the CSR.
     """
-    reference = find_certificate(session.client, certificate, owner, None)
+    if owner == "":
+        raise InvalidInput("--owner is empty", "Give a value, or omit the option.")
+    client = session.client
+    try:
+        reference = _find_csr_subject(client, certificate, owner, has_domains=bool(domains))
+    except CertificateNotFound:
+        if domains:
+            reference = CertificateRef(owner or "", name=certificate)
+        elif "." in certificate:
+            reference = CertificateRef(owner or "", _IMPORTED_ISSUER, certificate)
+        else:
+            raise
+        if not owner:
+            client = session.token_client  # as for the import
     body = {**_identify(reference), **omit_unset(settings)}
     if domains:
         if reference.domain not in {"", domains[0]}:
-            raise InvalidInput(f"{reference.id} has no name, so the first domain must be {reference.domain}")
+            raise InvalidInput(f"{reference.label} has no name, so the first domain must be {reference.domain}")
         body |= {"domain": domains[0], "san": ",".join(domains[1:] or domains)}
-    result = _post(session.client, "/csrs", reference.owner, body)
+    result = _post(client, "/csrs", reference.owner, body)
     session.print_result(result, result["csr"].rstrip())
-    identity = ("--name", reference.name) if reference.name else ("--domain", reference.domain)
-    import_command = format_command("certificate", "import", "FILE", "--owner", reference.owner, *identity)
+    owner = format_owner(CertificateRef.from_id(result["id"]).owner)
+    options = ["--name", reference.name] if reference.name else ["--domain", reference.domain]
+    if owner:
+        options = ["--owner", owner, *options]
+    import_command = format_command("certificate", "import", "FILE", *options)
     print_note(f"Send the CSR to the CA. Then run: {import_command}")
 
 
@@ -194,7 +216,7 @@ def list_csrs(session: Session, limit: int | None) -> None:
     session.print_list(session.client.get_all("/csrs", limit=limit), _CSR_COLUMNS, empty="No pending CSRs.")
 
 
-@command("cancel-csr", examples="acme-manager certificate cancel-csr web/shop")
+@command("cancel-csr", examples="acme-manager certificate cancel-csr shop")
 @click.argument("certificate")
 @_owner_option
 @confirmation_options
@@ -202,16 +224,16 @@ def list_csrs(session: Session, limit: int | None) -> None:
 def cancel_csr(session: Session, certificate: str, owner: str | None, yes: bool) -> None:
     """Cancel a pending CSR, and destroy the key that the server has generated for it."""
     client = session.client
-    reference = find_certificate(client, certificate, owner, None)
+    reference = _find_csr_subject(client, certificate, owner)
     query = {"owner": reference.owner}
     client.request("POST", "/csrs/cancel", query=query, body={**_identify(reference), "preview": True})
     warning = f"A certificate for this CSR can no longer be imported. {IRREVERSIBLE}"
-    confirm_action(session, f"Cancel the CSR of {reference.id}", yes=yes, warning=warning)
+    confirm_action(session, f"Cancel the CSR of {reference.label}", yes=yes, warning=warning)
     client.request("POST", "/csrs/cancel", query=query, body=_identify(reference))
-    session.print_result({"id": reference.id}, f"Canceled the CSR of {reference.id}.")
+    session.print_result({"id": reference.id}, f"Canceled the CSR of {reference.label}.")
 
 
-@command("automate", examples="acme-manager certificate automate web/shop --to letsencrypt")
+@command("automate", examples="acme-manager certificate automate shop --to letsencrypt")
 @click.argument("certificate")
 @_owner_option
 @click.option("--to", "issuer", required=True, metavar="ISSUER", help="The ACME issuer or private CA.")
@@ -231,7 +253,7 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
     if session.is_dry_run and not session.client.get("/certificates/details", reference.query)["settings"].get(
         "imported"
     ):
-        raise InvalidInput(f"{reference.id} is not an imported certificate")
+        raise InvalidInput(f"{reference.label} is not an imported certificate")
     updates = [
         {"id": reference.id, "names": [stored["domain"], stored.get("san", "")], "issuer": issuer}
         for stored in session.client.get("/certificate/metadata", reference.query)
@@ -240,7 +262,7 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
     warning = "Its clients must trust that CA."
     confirm_action(
         session,
-        f"Replace {reference.id} with a certificate from {issuer}",
+        f"Replace {reference.label} with a certificate from {issuer}",
         yes=yes,
         warning=warning,
         impacts=list(filter(is_noteworthy, impacts)),
@@ -249,7 +271,7 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
         record = _post(session.client, "/certificate/automate", reference.owner, body)
     session.print_result(
         {"id": reference.id, **record},
-        f"{reference.id} is now renewed automatically by {issuer}, and valid until {format_time(record['expires'])}.",
+        f"{reference.label} is now renewed automatically by {issuer}, and valid until {format_time(record['expires'])}.",
     )
     print_note(
         "The imported version stays valid: to go back, import its files again. If its key has leaked, revoke that "
@@ -257,12 +279,37 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
     )
 
 
+def _find_csr_subject(
+    client: ApiClient, certificate: str, owner: str | None, *, has_domains: bool = False
+) -> CertificateRef:
+    """Return an existing certificate, or a certificate that has only a pending CSR. Raises CliError."""
+    owner, name = split_owner(certificate, owner)
+    if name == certificate:
+        try:
+            return find_certificate(client, certificate, owner, None)
+        except CertificateNotFound:
+            pending = select_certificate(list_readable_ids(client, "/csrs", {}), certificate, owner)
+            if pending is None:
+                raise
+            return pending
+    reference = CertificateRef.from_id(certificate)
+    if has_domains or "." not in reference.name:
+        return reference
+    ids = [*list_readable_ids(client, "/certificates", reference.query), *list_readable_ids(client, "/csrs", {})]
+    if reference.id in ids:
+        return reference
+    existing = find_certificate(client, certificate, owner, None)
+    return CertificateRef(reference.owner, _IMPORTED_ISSUER, name) if existing == reference else existing
+
+
 def _identify(reference: CertificateRef) -> JsonObject:
     """Return the fields that name an imported certificate. Raises InvalidInput."""
     if reference.name:
         return {"name": reference.name}
     if reference.issuer != _IMPORTED_ISSUER:
-        raise InvalidInput(f"{reference.id} is not an imported certificate", "For a new certificate, give OWNER/NAME.")
+        raise InvalidInput(
+            f"{reference.label} is not an imported certificate", "For a new certificate, give a new name and --domain."
+        )
     return {"domain": reference.domain}
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from http import HTTPStatus
 from typing import NamedTuple
 
 import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.object_names import format_id, split_owner
 from acme_manager.admin_cli.options import combine_options
+from acme_manager.admin_cli.text import format_command
 
 _MAX_CANDIDATES = 10
 
@@ -39,6 +43,17 @@ class CertificateRef(NamedTuple):
         """`OWNER/NAME` or `OWNER/ISSUER/DOMAIN`."""
         return "/".join(filter(None, self))
 
+    @classmethod
+    def from_id(cls, certificate_id: str) -> CertificateRef:
+        """Parse `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`."""
+        owner, *parts = certificate_id.split("/", 2)
+        return cls(owner, name=parts[0]) if len(parts) == 1 else cls(owner, *parts)
+
+    @property
+    def label(self) -> str:
+        """The ID as messages show it."""
+        return format_id(self.id)
+
     @property
     def body(self) -> JsonObject:
         """The fields that name the certificate in a request body."""
@@ -55,37 +70,126 @@ class CertificateRef(NamedTuple):
         return build_path("certificate", self.issuer or "-", self.domain or "-")
 
 
-def parse_certificate_id(text: str) -> CertificateRef | None:
-    """Parse `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. Return None for any other text, such as a domain."""
-    parts = text.split("/", 2)
-    if len(parts) == 1 or not all(parts):
-        return None
-    return CertificateRef(parts[0], name=parts[1]) if len(parts) == 2 else CertificateRef(*parts)
+class CertificateNotFound(CliError):
+    """No certificate has a name or primary domain."""
+
+
+def format_certificate_command(verb: str, certificate_id: str, *options: str) -> str:
+    """Return a `certificate` command that selects exactly this certificate."""
+    reference = CertificateRef.from_id(certificate_id)
+    if reference.issuer and reference.label != certificate_id:
+        options = ("--issuer", reference.issuer, *options)
+    return format_command("certificate", verb, format_id(certificate_id), *options)
+
+
+def select_certificate(
+    candidate_ids: Iterable[str], certificate: str, owner: str | None = None, issuer: str | None = None
+) -> CertificateRef | None:
+    """Return the candidate that `[OWNER/]NAME` means, or else the certificate that the text names as an ID.
+
+    Raises InvalidInput if several candidates match.
+    """
+    exact = _parse_id(certificate, owner, issuer)
+    owner, name = split_owner(certificate, owner)
+    matches = [
+        candidate
+        for candidate in map(CertificateRef.from_id, dict.fromkeys(candidate_ids))
+        if owner in {None, candidate.owner}
+        and (candidate.name == name or (candidate.domain == name.lower() and issuer in {None, candidate.issuer}))
+    ]
+    return exact if exact in matches or not matches else _require_one(matches, certificate)
 
 
 def find_certificate(client: ApiClient, certificate: str, owner: str | None, issuer: str | None) -> CertificateRef:
     """Return the certificate with this ID, name or primary domain. Raises CliError unless exactly one matches."""
-    if not certificate.strip():
-        raise InvalidInput("CERTIFICATE is empty")
-    reference = parse_certificate_id(certificate)
-    if reference is not None:
-        if owner not in {None, reference.owner} or (reference.issuer and issuer not in {None, reference.issuer}):
-            raise InvalidInput(f"--owner or --issuer contradicts the ID {reference.id}")
-        return reference
+    exact = _parse_id(certificate, owner, issuer)
+    if exact is not None:
+        return _resolve_domain_of_owner(client, exact, issuer) if exact.name else exact
     filters = {"owner": owner, "issuer": issuer}
-    matches = {
-        match["id"]: match
-        for field in ("name", "domain")
-        for match in client.get_all("/certificates", {**filters, field: certificate}, limit=_MAX_CANDIDATES)
-    }
-    if len(matches) == 1:
-        return CertificateRef.from_json(*matches.values())
+    matches = [*_search(client, **filters, name=certificate), *_search(client, **filters, domain=certificate)]
     if matches:
-        raise InvalidInput(
-            f"several certificates match '{certificate}'", "\n  ".join(["Use one of these IDs:", *matches])
-        )
-    similar = client.get_all("/certificates", {**filters, "q": certificate}, limit=_MAX_CANDIDATES)
+        return _require_one(matches, certificate)
+    similar = _search(client, **filters, q=certificate)
     advice = "Run 'acme-manager certificate list'. For running and failed requests, run 'acme-manager status'."
     if similar:
-        advice = "\n  ".join(["Did you mean one of these?", *(match["id"] for match in similar)])
-    raise CliError(f"no certificate has the name or primary domain '{certificate}'", advice)
+        advice = "\n  ".join(["Did you mean one of these?", *(match.label for match in similar)])
+    raise CertificateNotFound(f"no certificate has the name or primary domain '{certificate}'", advice)
+
+
+def find_certificate_or_order(
+    client: ApiClient, certificate: str, owner: str | None, issuer: str | None
+) -> CertificateRef:
+    """Like `find_certificate`, but also find a certificate whose first order is running or has failed."""
+    try:
+        return find_certificate(client, certificate, owner, issuer)
+    except CertificateNotFound:
+        ids = [order["certificate"]["id"] for order in client.get("/status")["running_orders"]]
+        ids += [affected["id"] for alert in client.get_all("/alerts") for affected in alert["certificates"]]
+        reference = select_certificate(ids, certificate, owner, issuer)
+        if reference is None:
+            raise
+        return reference
+
+
+def find_deleted_certificate(
+    client: ApiClient, certificate: str, owner: str | None, issuer: str | None
+) -> CertificateRef:
+    """Like `find_certificate`, but among the deleted certificates."""
+    owner, name = split_owner(certificate, owner)
+    ids = list_readable_ids(client, "/certificates/deleted", {"owner": owner, "q": name})
+    reference = select_certificate(ids, certificate, owner, issuer)
+    if reference is None:
+        raise CertificateNotFound(
+            f"no deleted certificate has the name '{certificate}'",
+            f"To find its name, run: {format_command('certificate', 'list-deleted', certificate)}",
+        )
+    return reference
+
+
+def list_readable_ids(client: ApiClient, path: str, query: JsonObject) -> list[str]:
+    """Return the certificate IDs in a list. A token that can't read the list gets none, and must give a full ID."""
+    try:
+        return [item.get("certificate", item)["id"] for item in client.get_all(path, query)]
+    except ApiError as error:
+        if error.status not in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}:
+            raise
+        return []
+
+
+def _parse_id(certificate: str, owner: str | None, issuer: str | None) -> CertificateRef | None:
+    """Return None for a text without an owner, such as a domain. Raises InvalidInput."""
+    if not certificate.strip():
+        raise InvalidInput("CERTIFICATE is empty")
+    _, name = split_owner(certificate, owner)
+    if name == certificate or name.endswith("/"):
+        return None
+    reference = CertificateRef.from_id(certificate)
+    if reference.issuer and issuer not in {None, reference.issuer}:
+        raise InvalidInput(f"--issuer contradicts the ID {reference.id}")
+    return reference
+
+
+def _resolve_domain_of_owner(client: ApiClient, exact: CertificateRef, issuer: str | None) -> CertificateRef:
+    """Read `OWNER/NAME` as `OWNER/DOMAIN`, unless a current, deleted or requested certificate has that very ID."""
+    if "." not in exact.name:
+        return exact
+    ids = list_readable_ids(client, "/certificates", {"owner": exact.owner, "issuer": issuer, "domain": exact.name})
+    if (
+        not ids
+        or _search(client, **exact.query)
+        or exact.id in list_readable_ids(client, "/certificates/deleted", {"owner": exact.owner, "q": exact.name})
+        or client.get("/certificate/attempts", exact.query)
+    ):
+        return exact
+    return _require_one(list(map(CertificateRef.from_id, ids)), exact.id)
+
+
+def _search(client: ApiClient, **query: str | None) -> list[CertificateRef]:
+    return list(map(CertificateRef.from_json, client.get_all("/certificates", query, limit=_MAX_CANDIDATES)))
+
+
+def _require_one(matches: list[CertificateRef], text: str) -> CertificateRef:
+    ids = dict.fromkeys(match.id for match in matches)
+    if len(ids) > 1:
+        raise InvalidInput(f"several certificates match '{text}'", "\n  ".join(["Use one of these IDs:", *ids]))
+    return matches[0]

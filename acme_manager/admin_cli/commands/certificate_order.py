@@ -15,7 +15,13 @@ import click
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.certificate_lookup import (
+    CertificateRef,
+    certificate_argument,
+    find_certificate,
+    find_certificate_or_order,
+    format_certificate_command,
+)
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,
@@ -32,6 +38,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidI
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, describe_impact
 from acme_manager.admin_cli.labels import edit_labels, split_labels
+from acme_manager.admin_cli.object_names import format_id, split_owner, split_owner_of_address
 from acme_manager.admin_cli.options import (
     KEY_TYPES,
     combine_options,
@@ -85,7 +92,7 @@ _setting_options = combine_options(
         help="Include the chain in the file that agents install. Default for a new certificate.",
     ),
     list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations."),
-    click.option("--purpose", metavar="TEXT", help="Why you need the names, if another team must approve them."),
+    click.option("--purpose", metavar="TEXT", help="Why you need the names, if they need an approval."),
 )
 
 
@@ -98,15 +105,15 @@ _setting_options = combine_options(
     acme-manager certificate request '*.example.com' example.com --name wildcard
     # A client certificate (mutual TLS) from the private CA; 'issuer list' shows the issuers
     acme-manager certificate request payments-worker --issuer private-client
-    # As an administrator, for a team, with your own key
-    acme-manager certificate request shop.example.com --owner shop --csr shop.csr
-    # A name that another team protects
+    # With your own key
+    acme-manager certificate request shop.example.com --csr shop.csr
+    # A protected name, which needs an approval
     acme-manager certificate request api.pay.example.com --purpose 'New checkout'
     """,
 )
 @click.argument("domains", nargs=-1, required=True, metavar="DOMAIN...")
 @click.option("--issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or your only issuer.")
-@click.option("--owner", metavar="OWNER", help="The team or service that owns the certificate. For administrators.")
+@click.option("--owner", metavar="OWNER", help="Needed only if the server has several owners.")
 @click.option("--name", metavar="NAME", help="An identifier that lets you change the issuer and domain later.")
 @_setting_options
 @click.option("--dry-run", is_flag=True, help="Check the names, DNS, CAA records and rate limits, and order nothing.")
@@ -125,14 +132,16 @@ def request_certificate(
     The server generates the private key unless you give a CSR, and renews the certificate automatically. Get the files
     with 'acme-manager certificate download'.
 
-    If another team protects a name, an approval request is sent, and the exit code is 5. The server issues the
-    certificate as soon as that team approves.
+    If a name is protected, an approval request is sent, and the exit code is 5. The server issues the
+    certificate as soon as the request is approved.
     """
+    owner, primary_domain = split_owner_of_address(domains[0], owner)
+    domains = (primary_domain, *domains[1:])
+    if settings["name"]:
+        owner, settings["name"] = split_owner(settings["name"], owner)
     client = session.client if owner else session.token_client
-    if client.is_admin and not owner:
-        raise InvalidInput(
-            "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
-        )
+    if client.is_admin and owner == "":
+        raise InvalidInput("--owner is empty", "Give a value, or omit the option.")
     body = {"bundle": True, **_encode_names(domains), **_encode_settings(settings)}
     if body["domain"].startswith(_SPIFFE_SCHEME) and not body.get("name"):
         body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
@@ -186,7 +195,7 @@ def update_certificate(
     reference = find_certificate(client, certificate, owner, issuer)
     stored = client.get("/certificate/metadata", reference.query)
     if not stored:
-        raise CliError(f"the certificate {reference.id} does not exist")
+        raise CliError(f"the certificate {reference.label} does not exist")
     changes = _encode_settings({**options, "issuer": options["new_issuer"]})
     changes.update(_encode_label_changes(stored[0].get("labels", ""), options))
     changes.update(_encode_name_changes(stored[0], options))
@@ -195,7 +204,7 @@ def update_certificate(
         raise InvalidInput("no change was given", "Run 'acme-manager certificate update --help' to see the settings.")
     if not reference.name and CertificateRef.from_json({**stored[0], **changes}) != reference:
         raise InvalidInput(
-            f"{reference.id} has no name, so its issuer and primary domain can't change",
+            f"{reference.label} has no name, so its issuer and primary domain can't change",
             f"Keep {reference.domain} as the first domain, or request a new certificate.",
         )
     if "dns_challenge" in changes or "http_challenge" in changes:
@@ -216,14 +225,14 @@ def update_certificate(
     if options["revoke_old"]:
         confirm_action(
             session,
-            f"Update {reference.id}, and revoke its earlier versions",
+            f"Update {reference.label}, and revoke its earlier versions",
             yes=options["yes"],
             warning=IRREVERSIBLE,
             objects=differences,
             impacts=impacts,
         )
     else:
-        confirm_update(session, f"Update {reference.id}", yes=options["yes"], objects=differences, impacts=impacts)
+        confirm_update(session, f"Update {reference.label}", yes=options["yes"], objects=differences, impacts=impacts)
     with _follow_order(session, client, reference):
         response = client.request(
             "PUT",
@@ -235,7 +244,7 @@ def update_certificate(
         )
     exit_code = _print_order_result(session, response, "Updated")
     if "impact" in response.json():
-        undo = format_command("certificate", "update", reference.id, "--add-domain", "DOMAIN")
+        undo = format_certificate_command("update", reference.id, "--add-domain", "DOMAIN")
         print_note(f"Warning: names were removed from a certificate in use. To add a name again: {undo}", "yellow")
     return exit_code
 
@@ -281,22 +290,21 @@ def renew_certificate(session: Session, /, dry_run: bool, allow_in_use: bool, **
     return _print_order_result(session, response, "Renewed")
 
 
-@command("cancel-order", examples="acme-manager certificate cancel-order web/letsencrypt/www.example.com")
+@command("cancel-order", examples="acme-manager certificate cancel-order www.example.com")
 @certificate_argument
 @confirmation_options
 @click.pass_obj
 def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
     """Cancel a running order, and remove its challenge records.
 
-    The current version stays, and is still renewed. For a certificate's first order, give the ID: OWNER/NAME or
-    OWNER/ISSUER/DOMAIN.
+    The current version stays, and is still renewed.
     """
-    reference = find_certificate(session.client, **selection)
+    reference = find_certificate_or_order(session.client, **selection)
     if session.is_dry_run:
         attempts = session.client.get("/certificate/attempts", reference.query)
         if not attempts or attempts[0]["outcome"] != "running":
-            raise CliError(f"{reference.id} has no running order")
-    confirm_action(session, f"Cancel the order of {reference.id}", yes=yes)
+            raise CliError(f"{reference.label} has no running order")
+    confirm_action(session, f"Cancel the order of {reference.label}", yes=yes)
     session.client.request(
         "POST",
         "/certificate/cancel-order",
@@ -304,7 +312,7 @@ def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
         body=reference.body,
         timeout_seconds=ORDER_TIMEOUT_SECONDS,
     )
-    session.print_result({"id": reference.id}, f"Cancelled the order of {reference.id}.")
+    session.print_result({"id": reference.id}, f"Cancelled the order of {reference.label}.")
 
 
 def _describe_differences(current: JsonObject, changes: JsonObject) -> list[str]:
@@ -332,7 +340,7 @@ def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_u
     if report["impact"] is None:
         return False
     if not (allow_in_use or can_prompt()):
-        edit = format_command("certificate", "update", reference.id, "--add-domain", ",".join(report["lost_names"]))
+        edit = format_certificate_command("update", reference.id, "--add-domain", ",".join(report["lost_names"]))
         reject_lost_names(report, f"To keep the names, run: {edit}")
     if not report["needs_confirmation"]:
         if not allow_in_use:
@@ -342,10 +350,10 @@ def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_u
         print_note(line)
     if not (allow_in_use or can_prompt()):
         raise CliError(
-            f"clients may reject the next version of {reference.id}. Nothing was ordered.",
+            f"clients may reject the next version of {reference.label}. Nothing was ordered.",
             "Check the issuer's configuration. To continue anyway, add --allow-in-use.",
         )
-    confirm(f"Renew {reference.id} anyway?", yes=allow_in_use)
+    confirm(f"Renew {reference.label} anyway?", yes=allow_in_use)
     return True
 
 
@@ -525,7 +533,8 @@ def _print_order_result(session: Session, response: Response, verb: str) -> int:
     record.pop("private_key", None)  # only `download` outputs keys, so that none ends up in the log of a CI job
     certificate_id = CertificateRef.from_json(record).id
     session.print_result(
-        {"id": certificate_id, **record}, f"{verb} {certificate_id}, valid until {format_time(record['expires'])}."
+        {"id": certificate_id, **record},
+        f"{verb} {format_id(certificate_id)}, valid until {format_time(record['expires'])}.",
     )
     if "lifetime_notice" in record:
         print_note(record["lifetime_notice"])

@@ -13,8 +13,10 @@ from acme_manager.admin_cli.commands.certificate_lookup import (
     CertificateRef,
     certificate_argument,
     find_certificate,
-    parse_certificate_id,
+    find_deleted_certificate,
+    format_certificate_command,
 )
+from acme_manager.admin_cli.commands.token import find_token_id
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     confirm_action,
@@ -24,6 +26,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.deleted_certificates import find_deleted_certificates
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
 from acme_manager.admin_cli.output import print_note, show_progress
 from acme_manager.admin_cli.session import Session
@@ -44,12 +47,12 @@ _NEXT_STEP_BY_KEY_SOURCE = {
     examples="""
     acme-manager certificate replace-key www.example.com
     # If a token has leaked together with the key
-    acme-manager certificate replace-key www.example.com --revoke-token 6f1c0a52-7d3e-4b8a-9c41-2e5d8f7a1b30
+    acme-manager certificate replace-key www.example.com --revoke-token shop-ci
     """,
 )
 @certificate_argument
 @reason_option(default="keyCompromise")
-@list_option("--revoke-token", "token_ids", metavar="ID", help="First revoke this token. For administrators.")
+@list_option("--revoke-token", "token_ids", metavar="TOKEN", help="First revoke this token. For administrators.")
 @no_wait_option
 @confirmation_options
 @click.pass_obj
@@ -67,10 +70,11 @@ def replace_key(
     impacts = request_impacts(session, client, "replace", certificates=[reference.id])
     require_existing(session, impacts)
     if token_ids:
+        token_ids = [find_token_id(client, token) for token in token_ids]
         impacts += request_impacts(session, client, "revoke", tokens=list(dict.fromkeys(token_ids)))
     confirm_action(
         session,
-        f"Replace the key of {reference.id}, and revoke the old certificate",
+        f"Replace the key of {reference.label}, and revoke the old certificate",
         yes=yes,
         warning=IRREVERSIBLE,
         objects=[f"Revoke the token {token_id}" for token_id in token_ids],
@@ -83,7 +87,7 @@ def replace_key(
     if result.get("imported"):
         session.print_result(
             result,
-            f"{reference.id} is imported, so its key is not replaced yet. Run 'acme-manager certificate csr', import "
+            f"{reference.label} is imported, so its key is not replaced yet. Run 'acme-manager certificate csr', import "
             "the new certificate, and revoke the old certificate at its CA.",
         )
         return ExitCode.NEEDS_ATTENTION
@@ -91,7 +95,7 @@ def replace_key(
     if no_wait or result["key_generated_by"] != "server":
         session.print_result(
             result,
-            f"Started to replace the key of {reference.id}. {_NEXT_STEP_BY_KEY_SOURCE[result['key_generated_by']]}\n"
+            f"Started to replace the key of {reference.label}. {_NEXT_STEP_BY_KEY_SOURCE[result['key_generated_by']]}\n"
             "The old certificate stays valid until the new certificate is issued.",
         )
         return ExitCode.SUCCESS
@@ -102,14 +106,14 @@ def replace_key(
     hosts = _wait_for_hosts(session, reference, result["old_serial"])
     session.print_result(
         {**result, "new_serial": details["serial"], "hosts_with_revoked": hosts, "warnings": warnings},
-        f"Replaced the key of {reference.id}, and revoked the old certificate {result['old_serial']}.",
+        f"Replaced the key of {reference.label}, and revoked the old certificate {result['old_serial']}.",
     )
     for warning in warnings:
         print_note(f"Warning: {warning}", "yellow")
     if not hosts:
         return ExitCode.SUCCESS
     print_note(f"These hosts still have the revoked certificate and its key: {', '.join(hosts)}.")
-    print_note(f"Run or repair their agents, then check: {format_command('certificate', 'show', reference.id)}")
+    print_note(f"Run or repair their agents, then check: {format_certificate_command('show', reference.id)}")
     return ExitCode.NEEDS_ATTENTION
 
 
@@ -126,7 +130,7 @@ def _warn_about_imported_versions(session: Session, reference: CertificateRef) -
 def _wait_for_hosts(session: Session, reference: CertificateRef, old_serial: str) -> list[str]:
     """Give agents time to deploy the new certificate, and return the hosts that still have a revoked version."""
     hosts: list[str] = []
-    with show_progress(f"Waiting for the hosts of {reference.id}"):
+    with show_progress(f"Waiting for the hosts of {reference.label}"):
         for _ in poll(_DEPLOYMENT_TIMEOUT_SECONDS):
             deployments = session.client.get("/certificates/details", reference.query)["deployments"]
             hosts = [deployment["host"] for deployment in deployments if _has_revoked_version(deployment, old_serial)]
@@ -149,7 +153,7 @@ def _wait_for_key_replacement(
     """Return the new details once the old version is revoked. Polls the certificate, which a token can read too."""
     known_attempts = {attempt["began"] for attempt in earlier_attempts}
     reason = "the timeout has passed"
-    with show_progress(f"Replacing the key of {reference.id}"):
+    with show_progress(f"Replacing the key of {reference.label}"):
         for elapsed_seconds in poll(session.timeout_seconds or ORDER_TIMEOUT_SECONDS):
             details = session.client.get("/certificates/details", reference.query)
             old_versions = [version for version in details["versions"] if version.get("serial") == old_serial]
@@ -163,8 +167,8 @@ def _wait_for_key_replacement(
                 reason = next(filter(None, errors))
                 break
     raise CliError(
-        f"the old certificate of {reference.id} is still valid: {reason}",
-        f"The server keeps trying. To see the state, run: {format_command('certificate', 'show', reference.id)}",
+        f"the old certificate of {reference.label} is still valid: {reason}",
+        f"The server keeps trying. To see the state, run: {format_certificate_command('show', reference.id)}",
         exit_code=ExitCode.NEEDS_ATTENTION,
     )
 
@@ -195,16 +199,17 @@ def revoke_certificate(
 
     If the key has leaked and the service must keep running, use 'replace-key' instead. An agent with a valid token
     requests a new certificate: to prevent that, use 'acme-manager host lock-out'. To revoke a certificate that is
-    already deleted, give its ID. If another certificate has taken that ID, add --deletion-id.
+    already deleted, add --deletion-id.
     """
     if earlier_versions and deletion_id is not None:
         raise InvalidInput("--earlier-versions takes no --deletion-id", "Remove one of the two options.")
     if earlier_versions and reason:
         raise InvalidInput("--earlier-versions takes no --reason", "For a leaked key, use 'replace-key'.")
     client = session.client
-    reference = find_certificate(client, **selection)
+    find = find_certificate if deletion_id is None else find_deleted_certificate
+    reference = find(client, **selection)
     if deletion_id is not None:
-        subject = f"the deleted certificate {reference.id} (deletion ID {deletion_id})"
+        subject = f"the deleted certificate {reference.label} (deletion ID {deletion_id})"
         confirm_action(session, f"Revoke {subject}", yes=yes, warning=IRREVERSIBLE)
         body = {**reference.body, "deletion_id": deletion_id, "reason": reason or ""}
         client.request(
@@ -219,7 +224,7 @@ def revoke_certificate(
     if earlier_versions:
         impacts = request_impacts(session, client, "revoke_earlier", certificates=[reference.id])
         require_existing(session, impacts)
-        action = f"Revoke the earlier versions of {reference.id}"
+        action = f"Revoke the earlier versions of {reference.label}"
         confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, impacts=impacts)
         response = client.request(
             "POST",
@@ -230,24 +235,24 @@ def revoke_certificate(
         )
         if response.headers.get("still-valid"):
             raise CliError(
-                f"not all earlier versions of {reference.id} were revoked: {response.headers['still-valid']}",
-                f"To see the versions and any errors, run: {format_command('certificate', 'show', reference.id)}",
+                f"not all earlier versions of {reference.label} were revoked: {response.headers['still-valid']}",
+                f"To see the versions and any errors, run: {format_certificate_command('show', reference.id)}",
                 exit_code=ExitCode.NEEDS_ATTENTION,
             )
-        session.print_result({"id": reference.id}, f"Revoked the earlier versions of {reference.id}.")
+        session.print_result({"id": reference.id}, f"Revoked the earlier versions of {reference.label}.")
         return
     impacts = request_impacts(session, client, "revoke", certificates=[reference.id])
     missing = [
-        f"The server has no current certificate {reference.id}. If it was deleted, its valid versions are revoked."
+        f"The server has no current certificate {reference.label}. If it was deleted, its valid versions are revoked."
         for impact in impacts
         if not impact["exists"]
     ]
-    action = f"Revoke and delete {reference.id}"
+    action = f"Revoke and delete {reference.label}"
     confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, objects=missing, impacts=impacts)
     query = {**reference.query, "revoke": True, "reason": reason}
     response = client.request("DELETE", reference.path, query=query, timeout_seconds=ORDER_TIMEOUT_SECONDS)
     still_valid = response.headers.get("still-valid", "")
-    session.print_result({"id": reference.id, "still_valid": still_valid}, f"Revoked and deleted {reference.id}.")
+    session.print_result({"id": reference.id, "still_valid": still_valid}, f"Revoked and deleted {reference.label}.")
     if still_valid:
         print_note(f"Warning: {still_valid}.", "yellow")
 
@@ -261,11 +266,11 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
     reference = find_certificate(session.client, **selection)
     impacts = request_impacts(session, session.client, "delete", certificates=[reference.id])
     require_existing(session, impacts)
-    confirm_action(session, f"Delete {reference.id}, and stop renewing it", yes=yes, impacts=impacts)
+    confirm_action(session, f"Delete {reference.label}, and stop renewing it", yes=yes, impacts=impacts)
     response = session.client.request("DELETE", reference.path, query={**reference.query, "revoke": "false"})
     session.print_result(
         {"id": reference.id, "still_valid": response.headers.get("still-valid", "")},
-        f"Deleted {reference.id}. To undo this, run: {format_command('certificate', 'restore', reference.id)}",
+        f"Deleted {reference.label}. To undo this, run: {format_certificate_command('restore', reference.id)}",
     )
 
 
@@ -273,26 +278,23 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
     "restore",
     examples="""
     acme-manager certificate list-deleted
-    acme-manager certificate restore web/letsencrypt/www.example.com
+    acme-manager certificate restore www.example.com
     # If another certificate has taken the ID
-    acme-manager certificate restore web/www --deletion-id 3f9c1e7a5b2d8c40 --new-name www-old
+    acme-manager certificate restore www --deletion-id 3f9c1e7a5b2d8c40 --new-name www-old
     """,
 )
-@click.argument("certificate_id", metavar="ID")
+@certificate_argument
 @click.option(
     "--deletion-id", metavar="ID", help="As in 'list-deleted'. Default: the last deleted certificate with the ID."
 )
 @click.option("--new-name", metavar="NAME", help="Restore the certificate under this name.")
 @click.pass_obj
-def restore_certificate(session: Session, certificate_id: str, deletion_id: str | None, new_name: str | None) -> None:
+def restore_certificate(session: Session, /, deletion_id: str | None, new_name: str | None, **selection: Any) -> None:
     """Restore a deleted certificate, and its private key if the server generated the key.
 
-    ID is OWNER/ISSUER/DOMAIN or OWNER/NAME. A revoked certificate can't be restored.
+    A revoked certificate can't be restored.
     """
-    reference = parse_certificate_id(certificate_id)
-    if reference is None:
-        search = format_command("certificate", "list-deleted", certificate_id)
-        raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", f"To find the ID, run: {search}")
+    reference = find_deleted_certificate(session.client, **selection)
     options = {"deletion_id": deletion_id, "new_name": new_name}
     body = {**reference.body, **{field: value for field, value in options.items() if value}}
     try:
@@ -306,15 +308,15 @@ def restore_certificate(session: Session, certificate_id: str, deletion_id: str 
     record.pop("private_key", None)
     if new_name and record.get("name", "") == reference.body.get("name", "") != new_name:
         raise CliError(
-            f"{reference.id} was restored under its previous ID, because the leader runs an older release",
+            f"{reference.label} was restored under its previous ID, because the leader runs an older release",
             "Upgrade all nodes, and then rename the certificate.",
         )
     restored_id = f"{reference.owner}/{new_name}" if new_name else reference.id
-    session.print_result({"id": restored_id, **record}, f"Restored {restored_id}.")
+    session.print_result({"id": restored_id, **record}, f"Restored {format_id(restored_id)}.")
     if not (deletion_id or session.json) and find_deleted_certificates(session.client, reference.id):
         print_note(
             f"Several deleted certificates had this ID. The last one was restored, for {record['domain']}. To see the "
-            f"others, run: {format_command('certificate', 'list-deleted', reference.id)}"
+            f"others, run: {format_command('certificate', 'list-deleted', reference.label)}"
         )
     if record.get("csr") and not session.json:
         print_note(
@@ -333,9 +335,9 @@ def _explain_failed_restore(
         if not selected.get("id_taken"):
             return error
         arguments = (reference.id, "--deletion-id", selected["deletion_id"], "--new-name", "NAME")
-        return CliError(error.message, f"Run: {format_command('certificate', 'restore', *arguments)}")
+        return CliError(error.message, f"Run: {format_certificate_command('restore', *arguments)}")
     reason = selected.get("not_restorable_reason")
     return CliError(
-        f"{reference.id} can't be restored. {reason}" if reason else error.message,
+        f"{reference.label} can't be restored. {reason}" if reason else error.message,
         f"To see the deleted certificates, run: {format_command('certificate', 'list-deleted')}",
     )

@@ -12,6 +12,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.contexts import CONTEXT_VARIABLE, Context, ContextStore
 from acme_manager.admin_cli.errors import ApiError, ExitCode, NoAccess
+from acme_manager.admin_cli.object_names import DEFAULT_OWNER
 from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_note
 from acme_manager.admin_cli.session import Session
 
@@ -28,7 +29,9 @@ _name_argument = click.argument("name", shell_complete=complete_context_name)
 
 def describe_identity(identity: JsonObject) -> str:
     """Return who the server takes the caller for, from the response of `/whoami`."""
-    role = f"the owner '{identity['owner']}'" if identity["principal"] == "token" else identity["role"]
+    role: str = identity["role"]
+    if identity["principal"] == "token":
+        role = "an API token" if identity["owner"] == DEFAULT_OWNER else f"the owner '{identity['owner']}'"
     return f"{role} ({identity['name']})" if identity["name"] and identity["name"] != role else role
 
 

@@ -12,6 +12,7 @@ from acme_manager.admin_cli.command import Base64IdArgument, Group
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, read_input_file
+from acme_manager.admin_cli.object_names import format_id, format_owner
 from acme_manager.admin_cli.options import (
     csv_option,
     expires_within_option,
@@ -37,7 +38,7 @@ _COLUMNS: Columns = {
     "Key": "key_type",
     "Expires": lambda entry: format_relative_time(entry["not_after"]),
     "Status": lambda entry: color_by_severity(entry["status"], entry["severity"]),
-    "Owner": lambda entry: entry.get("owner"),
+    "Owner": "owner",
 }
 _LOCATION_COLUMNS: Columns = {
     "Location": lambda location: location["endpoint"] or location["file"],
@@ -106,9 +107,9 @@ def show_entry(session: Session, entry_id: str) -> None:
     print_fields(
         [
             ("Names", entry["names"]),
-            ("Owner", entry.get("owner")),
+            ("Owner", format_owner(entry.get("owner"))),
             ("Status", color_by_severity(entry["status"], entry["severity"])),
-            ("Managed as", entry["managed_certificate"] and entry["managed_certificate"]["id"]),
+            ("Managed as", entry["managed_certificate"] and format_id(entry["managed_certificate"]["id"])),
             ("Ignored", ignored and f"by {ignored['by']} until {format_time(ignored['until'])}: {ignored['reason']}"),
             ("Issuer", entry["issuer"]),
             ("Serial", entry["serial"]),

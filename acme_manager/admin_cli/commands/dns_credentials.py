@@ -87,7 +87,7 @@ def print_credentials(credentials: JsonObject) -> None:
             ("Credentials", credentials["name"]),
             ("Provider", credentials["provider"]),
             ("Zones", credentials["zones"]),
-            ("Owners", credentials["owners"] or "all"),
+            ("Owners", credentials["owners"]),
             *credentials["fields"].items(),
             ("Secrets", credentials["secrets_set"]),
             ("Source", credentials["source"]),

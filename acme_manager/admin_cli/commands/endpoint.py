@@ -12,6 +12,13 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.object_names import (
+    format_id,
+    format_owner,
+    format_with_owner,
+    split_owner,
+    split_owner_of_address,
+)
 from acme_manager.admin_cli.options import combine_options, limit_option, no_wait_option, omit_unset, search_argument
 from acme_manager.admin_cli.output import (
     Columns,
@@ -50,7 +57,7 @@ group = Group(
     ENDPOINT is an ID, or HOST:PORT if only one endpoint has that address.
     """,
     examples="""
-    acme-manager endpoint add shop.example.com:443 --owner web
+    acme-manager endpoint add shop.example.com:443
     acme-manager endpoint list --health outage
     """,
 )
@@ -62,7 +69,7 @@ _check_options = combine_options(
     click.option(
         "--starttls", metavar="PROTOCOL", help="Use STARTTLS: smtp, imap, pop3, ldap, postgres, mysql, ftp or xmpp."
     ),
-    click.option("--agent", metavar="HOST", help="Let the agent on this host of the owner connect, not the server."),
+    click.option("--agent", metavar="HOST", help="Let the agent on this host connect, not the server."),
     click.option(
         "--allow-untrusted",
         is_flag=True,
@@ -74,17 +81,17 @@ _check_options = combine_options(
 @group.command(
     "add",
     examples="""
-    acme-manager endpoint add shop.example.com:443 --owner web
-    acme-manager endpoint add mail.example.com:25 --starttls smtp --owner mail
+    acme-manager endpoint add shop.example.com:443
+    acme-manager endpoint add mail.example.com:25 --starttls smtp
 
     # One backend in an internal network
-    acme-manager endpoint add 10.0.4.7:8443 --server-name shop.example.com --agent gateway --owner web
+    acme-manager endpoint add 10.0.4.7:8443 --server-name shop.example.com --agent gateway
     """,
 )
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--owner", metavar="OWNER", help="The owner, who gets the alerts. Required with an admin API key.")
+@click.option("--owner", metavar="OWNER", help="Needed only if the server has several owners.")
 @click.option("--server-name", metavar="NAME", help="The name to request (SNI) and to validate. The default is HOST.")
-@click.option("--certificate", metavar="ID", help="The managed certificate that the endpoint must serve.")
+@click.option("--certificate", metavar="CERTIFICATE", help="The managed certificate that the endpoint must serve.")
 @_check_options
 @no_wait_option
 @click.pass_obj
@@ -94,6 +101,11 @@ def add_endpoint(session: Session, /, no_wait: bool, **settings: Any) -> None:
     The command prints the first check, unless an agent checks the endpoint. The exit code is 0 whatever the check
     finds.
     """
+    if settings["owner"] == "" and session.client.is_admin:
+        raise InvalidInput("--owner is empty", "Give a value, or omit the option.")
+    settings["owner"], settings["address"] = split_owner_of_address(settings["address"], settings["owner"])
+    if settings["certificate"]:
+        settings["certificate"] = _find_certificate_id(session.client, settings["certificate"], settings["owner"])
     endpoint = session.client.post("/endpoints", omit_unset(settings))
     if not no_wait:
         (endpoint,) = _wait_for_checks(session.client, [endpoint])
@@ -108,7 +120,7 @@ def add_endpoint(session: Session, /, no_wait: bool, **settings: Any) -> None:
     _print_agent_requirements(endpoint)
 
 
-@group.command("add-certificate", examples="acme-manager endpoint add-certificate web/shop")
+@group.command("add-certificate", examples="acme-manager endpoint add-certificate shop.example.com")
 @certificate_argument
 @click.option("--port", type=click.IntRange(1, 65535), metavar="PORT", help="The port. The default is 443.")
 @_check_options
@@ -125,7 +137,7 @@ def add_certificate_endpoints(
     result = session.client.post("/endpoints/from-certificate", {"certificate": certificate_id, **omit_unset(settings)})
     if not no_wait:
         result["endpoints"] = _wait_for_checks(session.client, result["endpoints"])
-    lines = [f"Monitoring {format_count(len(result['endpoints']), 'endpoint')} of {certificate_id}:"]
+    lines = [f"Monitoring {format_count(len(result['endpoints']), 'endpoint')} of {format_id(certificate_id)}:"]
     lines += (f"  {_summarize_endpoint(endpoint)}" for endpoint in result["endpoints"])
     session.print_result(result, "\n".join(lines))
     if result["endpoints"]:
@@ -137,10 +149,10 @@ def add_certificate_endpoints(
         )
 
 
-@group.command("list", examples="acme-manager endpoint list --owner web --health at_risk")
+@group.command("list", examples="acme-manager endpoint list --health at_risk")
 @search_argument
 @click.option("--owner", metavar="OWNER", help="Only this owner's endpoints.")
-@click.option("--certificate", metavar="ID", help="Only the endpoints of this managed certificate.")
+@click.option("--certificate", metavar="CERTIFICATE", help="Only the endpoints of this managed certificate.")
 @click.option(
     "--health",
     type=click.Choice(["outage", "at_risk", "not_verified", "healthy"]),
@@ -150,6 +162,8 @@ def add_certificate_endpoints(
 @click.pass_obj
 def list_endpoints(session: Session, /, words: tuple[str, ...], limit: int | None, **filters: Any) -> None:
     """List the monitored endpoints."""
+    if filters["certificate"]:
+        filters["certificate"] = _find_certificate_id(session.client, filters["certificate"], filters["owner"])
     endpoints = session.client.get_all("/endpoints", {**filters, "q": " ".join(words)}, limit=limit)
     session.print_list(endpoints, _COLUMNS, empty="No endpoints.")
 
@@ -194,9 +208,14 @@ def check_endpoint(session: Session, name: str, owner: str | None) -> int:
 def remove_endpoint(session: Session, name: str, owner: str | None, yes: bool) -> None:
     """Stop monitoring an endpoint."""
     endpoint = _find_endpoint(session.client, name, owner)
-    confirm_action(session, f"Stop monitoring {endpoint['title']} for '{endpoint['owner']}'", yes=yes)
+    confirm_action(session, f"Stop monitoring {format_with_owner(endpoint['title'], endpoint['owner'])}", yes=yes)
     session.client.delete(build_path("endpoints", endpoint["id"]))
     session.print_result(endpoint, f"Removed the endpoint {endpoint['title']}.")
+
+
+def _find_certificate_id(client: ApiClient, certificate: str, endpoint_owner: str | None) -> str:
+    owner, _ = split_owner(certificate)
+    return find_certificate(client, certificate, owner or endpoint_owner, None).id
 
 
 def _wait_for_checks(client: ApiClient, endpoints: list[JsonObject]) -> list[JsonObject]:
@@ -234,6 +253,7 @@ def _summarize_endpoint(endpoint: JsonObject) -> str:
 
 def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObject:
     """Return the endpoint with an ID or an address. Raises CliError unless exactly one endpoint matches."""
+    owner, name = split_owner(name, owner)
     matches: list[JsonObject]
     if _ID_PATTERN.fullmatch(name):
         endpoint = client.get(build_path("endpoints", name))
@@ -255,13 +275,13 @@ def _print_endpoint(endpoint: JsonObject) -> None:
     print_fields(
         [
             ("Endpoint", endpoint["title"]),
-            ("Owner", endpoint["owner"]),
+            ("Owner", format_owner(endpoint["owner"])),
             ("Status", format_status(endpoint)),
             *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
             ("Error", endpoint["error"]),
             *(("Incomplete", part) for part in endpoint.get("skipped_parts", ())),
             ("STARTTLS", endpoint["starttls"]),
-            ("Must serve", endpoint["certificate"]),
+            ("Must serve", format_id(endpoint["certificate"] or "")),
             ("Untrusted", "accepted" if endpoint["allow_untrusted"] else ""),
             ("Last check", format_time_with_distance(endpoint["checked_at"])),
             ("Next check", format_time_with_distance(endpoint["next_check_at"])),
@@ -274,10 +294,11 @@ def _print_endpoint(endpoint: JsonObject) -> None:
 def _print_agent_requirements(endpoint: JsonObject) -> None:
     """Say what an agent needs, until its first check. The server doesn't know an agent's configuration."""
     if endpoint["agent"] and not endpoint["checked_at"]:
+        hosts = format_with_owner("the hosts", endpoint["owner"])
         print_note(
             f"The agent on {endpoint['agent']} has sent no result since the endpoint was saved or the cluster was "
             "started. The agent must be running and up to date, with a valid token. Checks start only if that host "
-            f"belongs to '{endpoint['owner']}' (see 'acme-manager host list'), and if common.endpoint_networks in its "
+            f"is among {hosts} (see 'acme-manager host list'), and if common.endpoint_networks in its "
             "client-config.yml includes the endpoint's address.",
             "yellow",
         )

@@ -13,7 +13,7 @@ from acme_manager.admin_cli.text import format_command
 _COMMANDS_BY_STEP = {
     "issuer": "acme-manager issuer create letsencrypt --ca letsencrypt --contact EMAIL",
     "dns": "acme-manager dns create NAME --provider PROVIDER --zone DOMAIN",
-    "certificate": "acme-manager certificate request DOMAIN --owner OWNER",
+    "certificate": "acme-manager certificate request DOMAIN",
     "host": "acme-manager host add DOMAIN",
     "notifications": "acme-manager receiver create NAME --type slack",
 }

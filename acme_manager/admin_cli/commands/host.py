@@ -22,6 +22,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
+from acme_manager.admin_cli.object_names import format_id, format_owner, format_with_owner, split_owner
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
     Columns,
@@ -65,9 +66,16 @@ _host_argument = combine_options(
 )
 
 
+def _list_hosts_with_name(client: ApiClient, owner: str | None, name: str) -> list[JsonObject]:
+    return [host for host in client.get_all("/hosts", {"q": name, "owner": owner}) if host["name"] == name]
+
+
 def _find_host(client: ApiClient, name: str, owner: str | None) -> JsonObject:
     """Return the only host with this name. Raises CliError."""
-    hosts = [host for host in client.get_all("/hosts", {"q": name, "owner": owner}) if host["name"] == name]
+    hosts = _list_hosts_with_name(client, owner, name)  # an agent chooses its name, which may contain a slash
+    named_owner, short_name = split_owner(name)
+    if named_owner and owner in {None, named_owner}:
+        hosts += _list_hosts_with_name(client, named_owner, short_name)
     if not hosts:
         raise CliError(
             f"there is no host '{name}' that has sent a report",
@@ -84,7 +92,7 @@ def _find_host(client: ApiClient, name: str, owner: str | None) -> JsonObject:
     "list",
     examples="""
     acme-manager host list
-    acme-manager host list offline --owner shop
+    acme-manager host list offline
     """,
 )
 @search_argument
@@ -122,7 +130,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     print_fields(
         [
             ("Host", host["name"]),
-            ("Owner", host["owner"]),
+            ("Owner", format_owner(host["owner"])),
             ("Status", format_status(host)),
             ("Fix", host["remedy"]),
             ("Agent", host["agent_version"]),
@@ -131,7 +139,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             *(("Manual step", step) for step in host["manual_steps"]),
         ]
     )
-    print_deployments("Certificate", host["deployments"], lambda deployment: deployment["certificate"]["id"])
+    print_deployments("Certificate", host["deployments"], lambda deployment: format_id(deployment["certificate"]["id"]))
     print_section(
         "Unmanaged certificates",
         host["unmanaged_certificates"],
@@ -170,7 +178,7 @@ def list_install_commands(session: Session, limit: int | None) -> None:
     """List the install commands that can still be used."""
     columns: Columns = {
         "ID": "id",
-        "Certificate": "certificate_id",
+        "Certificate": lambda command: format_id(command["certificate_id"]),
         "Created by": lambda command: command["origin"]["creator"],
         "Expires": lambda command: format_relative_time(command["expires_at"]),
     }
@@ -187,7 +195,7 @@ def cancel_install_command(session: Session, command_id: str) -> None:
     if session.is_dry_run:
         commands = session.admin_client.get_all("/enrollments")
         command = require_listed(commands, "id", command_id, f"there is no usable install command {command_id}")
-        end_if_dry_run(session, f"Cancel the install command {command_id} for {command['certificate_id']}")
+        end_if_dry_run(session, f"Cancel the install command {command_id} for {format_id(command['certificate_id'])}")
     session.admin_client.delete(build_path("enrollments", command_id))
     session.print_result({"id": command_id}, "Cancelled the install command.")
 
@@ -201,8 +209,8 @@ def redeploy_host(session: Session, name: str, owner: str | None) -> None:
     The command is only for destinations. On its own host, an agent installs new and missing certificates automatically.
     """
     host = _find_host(session.client, name, owner)
-    session.client.post(build_path("hosts", host["owner"], name, "redeploy"))
-    session.print_result({"owner": host["owner"], "name": name}, f"Asked the agent to deploy to {name} again.")
+    session.client.post(build_path("hosts", host["owner"], host["name"], "redeploy"))
+    session.print_result({"owner": host["owner"], "name": host["name"]}, f"Asked the agent to deploy to {name} again.")
 
 
 @group.command("upgrade", examples="acme-manager host upgrade")
@@ -248,10 +256,10 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
     host = _find_host(client, name, owner)
     consequence = ", and revoke its tokens" if revoke_tokens else ""
     impacts = request_impacts(session, client, "revoke", tokens=host["token_ids"]) if revoke_tokens else []
-    action = f"Remove the host {name} of '{host['owner']}'{consequence}"
+    action = f"Remove the host {format_with_owner(host['name'], host['owner'])}{consequence}"
     confirm_action(session, action, yes=yes, objects=_describe_checked_endpoints(client, [host]), impacts=impacts)
-    client.delete(build_path("hosts", host["owner"], name), {"revoke_tokens": revoke_tokens})
-    session.print_result({"owner": host["owner"], "name": name}, f"Removed the host {name}.")
+    client.delete(build_path("hosts", host["owner"], host["name"]), {"revoke_tokens": revoke_tokens})
+    session.print_result({"owner": host["owner"], "name": host["name"]}, f"Removed the host {name}.")
 
 
 @group.command("prune", examples="acme-manager host prune")
@@ -260,7 +268,7 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
 def prune_hosts(session: Session, yes: bool) -> None:
     """Remove all offline hosts from the list. A host reappears with its next report."""
     offline_hosts = session.client.get_all("/hosts", {"status": "offline"})
-    objects = [f"{host['name']} of '{host['owner']}'" for host in offline_hosts]
+    objects = [format_with_owner(host["name"], host["owner"]) for host in offline_hosts]
     objects += _describe_checked_endpoints(session.client, offline_hosts)
     confirm_action(
         session, f"Remove {format_count(len(offline_hosts), 'offline host')} from the list", yes=yes, objects=objects
@@ -290,7 +298,8 @@ def prune_hosts(session: Session, yes: bool) -> None:
 def lock_out_host(session: Session, /, name: str, owner: str | None, yes: bool, **options: Any) -> None:
     """Lock out a compromised host: revoke its tokens and its certificates."""
     client = session.admin_client
-    body = {"owner": _find_host(client, name, owner)["owner"], "host": name, **options}
+    host = _find_host(client, name, owner)
+    body = {"owner": host["owner"], "host": host["name"], **options}
     plan = client.post("/hosts/lock-out", {**body, "preview": True})
     if session.is_dry_run:
         session.print_result(plan, f"{_describe_lock_out(plan)}\nNothing was changed.")
@@ -319,14 +328,14 @@ def _describe_lock_out(plan: JsonObject) -> str:
             action = "Revoke the deleted certificate"
         if certificate.get("imported"):
             action = "Not revoked: ask the CA to revoke the imported certificate"
-        steps.append((f"{action} {certificate['key']}", certificate["shared_with"]))
+        steps.append((f"{action} {format_id(certificate['key'])}", certificate["shared_with"]))
     lines = [f"{step}, which {', '.join(hosts)} also use" if hosts else step for step, hosts in steps]
     lines += [
-        f"Not revoked: {key}, which the host's token has requested, but no host reports"
+        f"Not revoked: {format_id(key)}, which the host's token has requested, but no host reports"
         for key in plan.get("not_revoked", ())
     ]
     lines += [
-        f"Cancel the pending CSR of {key}. If a CA has received the CSR, cancel that order yourself"
+        f"Cancel the pending CSR of {format_id(key)}. If a CA has received the CSR, cancel that order yourself"
         for key in plan.get("canceled_csrs", ())
     ]
     impact = plan.get("impact")  # earlier servers don't send the field

@@ -16,6 +16,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.files import read_pem_blocks
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.options import limit_option, output_option, search_argument
 from acme_manager.admin_cli.output import (
     Colored,
@@ -121,7 +122,7 @@ for _command in issuer_settings.COMMANDS:
 def list_rate_limits(session: Session, words: tuple[str, ...], limit: int | None) -> None:
     """List the usage of this server's own order rate limit, by certificate."""
     columns: Columns = {
-        "Certificate": lambda usage: usage["certificate"]["id"],
+        "Certificate": lambda usage: format_id(usage["certificate"]["id"]),
         "Orders": lambda usage: f"{usage['orders']}/{usage['max_orders']}",
         "Resets": lambda usage: format_relative_time(usage["window_end"]),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Any
 
 import click
@@ -27,6 +28,7 @@ from acme_manager.admin_cli.files import read_pem_blocks
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
 from acme_manager.admin_cli.output import read_secret
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count
 
 _ISSUERS = SettingsCollection("issuer", "issuer", ("issuers",), "issuers")
 _SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key not in {"name", "default"}]
@@ -121,9 +123,19 @@ def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_tes
     impacts = []
     if describe_changes(current, update):
         impacts = request_impacts(session, session.admin_client, "update", issuer_updates=[{"id": name, **update}])
-    changes = [*describe_changes(current, body), *new_secrets]
+    changes = [*describe_changes(_abbreviate_bundle(current), _abbreviate_bundle(body)), *new_secrets]
     confirm_update(session, f"Update the issuer '{name}'", yes=options["yes"], objects=changes, impacts=impacts)
     return _ISSUERS.save_and_test(session, name, body | _read_hmac_key(options), no_test=no_test)
+
+
+def _abbreviate_bundle(settings: JsonObject) -> JsonObject:
+    """Return settings with a short description in place of the CA bundle's PEM text."""
+    bundle = settings["ca_bundle"]
+    if not bundle:
+        return settings
+    certificates = format_count(bundle.count("BEGIN CERTIFICATE"), "certificate")
+    checksum = zlib.crc32("".join(bundle.split()).encode())
+    return {**settings, "ca_bundle": f"{certificates} (checksum {checksum:08x})"}
 
 
 def _read_settings(session: Session, options: dict[str, Any]) -> JsonObject:

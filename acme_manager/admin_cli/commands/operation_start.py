@@ -9,6 +9,7 @@ import click
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.operation_progress import wait_for_operation
+from acme_manager.admin_cli.commands.token import find_token_id
 from acme_manager.admin_cli.confirmation import (
     confirmation_options,
 )
@@ -16,6 +17,7 @@ from acme_manager.admin_cli.durations import DAYS
 from acme_manager.admin_cli.errors import ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_text_file
 from acme_manager.admin_cli.impact import describe_impact
+from acme_manager.admin_cli.object_names import format_id, format_owner
 from acme_manager.admin_cli.options import (
     combine_options,
     list_option,
@@ -73,7 +75,7 @@ def renew(session: Session, /, **options: Any) -> int:
 @_selection_options
 @click.option("--revoke", is_flag=True, help="Revoke each old certificate once the new certificate is stored.")
 @reason_option()
-@list_option("--revoke-token", "end_tokens", metavar="ID", help="With keyCompromise, first revoke this token.")
+@list_option("--revoke-token", "end_tokens", metavar="TOKEN", help="With keyCompromise, first revoke this token.")
 @click.option("--same-key", is_flag=True, help="With keyCompromise, let hosts keep the keys that they generated.")
 @click.option("--new-key-type", type=normalize_key_type, metavar="TYPE", help="The type of the new keys.")
 @click.option("--days", type=DAYS, help="Spread the work over this many days.")
@@ -86,6 +88,7 @@ def replace(session: Session, /, **options: Any) -> int:
 
     A certificate with 'reuse_key' keeps its key, unless the key has leaked or its type changes.
     """
+    options["end_tokens"] = [find_token_id(session.admin_client, token) for token in options["end_tokens"]]
     question = "Replace {}, and revoke the old certificates?" if options["revoke"] else "Replace {}?"
     return _start_operation(session, "replace", question, options)
 
@@ -175,7 +178,7 @@ def _bind_to_preview(body: JsonObject, preview: JsonObject, options: dict[str, A
 def _list_certificates(preview: JsonObject, limit: int | None) -> list[str]:
     """Return a line for each certificate, up to a limit. An older server lists no certificates."""
     certificate_ids = preview.get("certificates", ())
-    lines = [f"  {certificate_id}" for certificate_id in certificate_ids[:limit]]
+    lines = [f"  {format_id(certificate_id)}" for certificate_id in certificate_ids[:limit]]
     if len(lines) < len(certificate_ids):
         lines.append(f"  and {len(certificate_ids) - len(lines)} more, which --dry-run lists")
     return lines
@@ -184,12 +187,13 @@ def _list_certificates(preview: JsonObject, limit: int | None) -> list[str]:
 def _describe_preview(preview: JsonObject, *, limit: int | None) -> str:
     lines = [f"Selected: {format_count(preview['total'], 'certificate')}", *_list_certificates(preview, limit)]
     if preview["total"]:
-        lines.append(f"By owner: {format_value(preview['owners'])}")
+        if any(map(format_owner, preview["owners"])):
+            lines.append(f"By owner: {format_value(preview['owners'])}")
         lines.append(f"Estimated duration: {format_duration(preview['seconds'])}")
         if preview.get("impact"):
             lines += describe_impact(preview["impact"])
     lines += [f"Warning: {warning}" for warning in preview["warnings"]]
-    lines += [f"Not possible for {failure['key']}: {failure['error']}" for failure in preview["unable"]]
+    lines += [f"Not possible for {format_id(failure['key'])}: {failure['error']}" for failure in preview["unable"]]
     lines += [f"The token {describe_token(token)} can read the new keys." for token in preview["readers"]]
     return "\n".join(lines)
 

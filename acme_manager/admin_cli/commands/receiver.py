@@ -117,7 +117,7 @@ def _print_receiver(receiver: JsonObject) -> None:
             ("Destination", receiver["destination"]),
             ("Source", receiver["source"]),
             ("Minimum severity", receiver["min_severity"]),
-            ("Owners", receiver["owners"] or "all"),
+            ("Owners", receiver["owners"]),
             ("Quiet hours", receiver["quiet_hours"]),
             ("Time zone", receiver["timezone"]),
             ("Delay", f"{receiver['delay_seconds']:g} seconds"),

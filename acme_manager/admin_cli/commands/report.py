@@ -10,6 +10,7 @@ from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM
+from acme_manager.admin_cli.object_names import format_owner
 from acme_manager.admin_cli.options import output_option
 from acme_manager.admin_cli.output import print_fields, print_heading, print_or_save, print_section
 from acme_manager.admin_cli.session import Session
@@ -61,7 +62,7 @@ def _show_or_export(
 @output_option
 @click.pass_obj
 def show_inventory(session: Session, file_format: str | None, output: str) -> None:
-    """Count certificates by issuer, key type and owner, and find weak keys."""
+    """Count certificates by issuer and key type, and find weak keys."""
     _show_or_export(
         session,
         session.client,
@@ -82,7 +83,7 @@ def _print_inventory(report: JsonObject) -> None:
             ("Key sources", report["key_sources"]),
             ("Lifetimes", report["lifetimes"]),
             ("Challenges", report["challenges"]),
-            ("Owners", report["owners"]),
+            ("Owners", report["owners"] if any(map(format_owner, report["owners"])) else None),
         ]
     )
     columns = {"Weakness": "description", "Managed": "managed", "Discovered": "discovered"}

@@ -9,6 +9,7 @@ import click
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.output import Columns, print_items, print_note
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_time
@@ -34,7 +35,7 @@ def _describe_hosts(result: JsonObject) -> str:
 _COLUMNS: Columns = {
     "Kind": "kind",
     "Name": "title",
-    "ID": "id",
+    "ID": lambda result: format_id(result["id"]),
     "Status": lambda result: result["detail"] if result["kind"] == "audit" else result["status_label"],
     "Expires": lambda result: format_time(result["expires_at"]),
     "Hosts": _describe_hosts,
@@ -73,6 +74,7 @@ def _print_results(response: JsonObject) -> None:
     if total > len(results):
         print_note(f"Showing {len(results)} of {total} results. Add words, or raise --limit.")
     if results and results[0]["kind"] in _HISTORY_COMMANDS:
-        print_note(f"History: acme-manager {_HISTORY_COMMANDS[results[0]['kind']]} {shlex.quote(results[0]['id'])}")
+        name = format_id(results[0]["id"])
+        print_note(f"History: acme-manager {_HISTORY_COMMANDS[results[0]['kind']]} {shlex.quote(name)}")
     for note in response["notes"]:
         print_note(note)

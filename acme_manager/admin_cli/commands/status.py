@@ -8,6 +8,7 @@ from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.alert import print_alert
 from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.output import Colored, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time_with_distance
@@ -24,10 +25,9 @@ _MAX_PRINTED_ALERTS = 10
 )
 @click.pass_obj
 def status(session: Session) -> int:
-    """Show the cluster's health, and the active alerts with their fixes.
+    """Show the server's health, and the active alerts with their fixes.
 
-    The exit code is 0 if all is well, 4 if something needs attention, and 3 if no server responds. With an API token,
-    the status covers the token's owner.
+    The exit code is 0 if all is well, 4 if something needs attention, and 3 if no server responds.
     """
     summary = session.client.get("/status")
     alert_count = summary["alerts"]["total"]
@@ -58,7 +58,7 @@ def _print_summary(url: str, summary: JsonObject) -> None:
             ("Cluster", describe_cluster_health(summary["cluster"])),
             ("Health", _describe_health_totals(summary.get("health"))),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
-            ("Running orders", [order["certificate"]["id"] for order in summary["running_orders"]]),
+            ("Running orders", [format_id(order["certificate"]["id"]) for order in summary["running_orders"]]),
             ("Bulk operations", operations),
             ("Outage", _describe_outage(summary["outage"])),
             ("Alerts", color_by_severity(alert_text, summary["severity"])),
@@ -71,6 +71,8 @@ def describe_cluster_health(cluster: JsonObject) -> Colored:
     voters = f"{cluster['voters_up']} of {format_count(cluster['voters'], 'voter')} up"
     if not cluster["writable"]:
         return Colored(f"read-only, {voters}: {cluster['write_error']}", "red")
+    if cluster["voters_up"] == cluster["voters"] == 1:
+        return Colored("healthy", "green")
     if cluster["voters_up"] < cluster["voters"]:
         return Colored(f"degraded, {voters}, leader {cluster['leader']}", "yellow")
     return Colored(f"healthy, {voters}, leader {cluster['leader']}", "green")
@@ -89,7 +91,7 @@ def _describe_health_totals(health: JsonObject | None) -> Colored | None:
 def _describe_outage(outage: JsonObject | None) -> Colored | None:
     if outage is None:
         return None
-    subject = outage["certificate"]["id"] if outage["certificate"] else outage.get("subject")
+    subject = format_id(outage["certificate"]["id"]) if outage["certificate"] else outage.get("subject")
     if outage["crl_issuer"]:
         subject = f"the CRL of {outage['crl_issuer']}"
     if outage["host"]:

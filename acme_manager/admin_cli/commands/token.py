@@ -23,6 +23,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
+from acme_manager.admin_cli.object_names import format_owner, format_with_owner, split_owner
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
 from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_line, print_note
 from acme_manager.admin_cli.overwriting import build_token_rule
@@ -54,11 +55,10 @@ group = Group(
     "token",
     help="""Create, rotate and revoke API tokens.
 
-    A token manages the certificates of one owner. TOKEN is a token's ID, its name or OWNER/NAME, and never its secret.
-    These commands need an admin API key.
+    TOKEN is a token's name or ID, and never its secret. These commands need an admin API key.
     """,
     examples="""
-    acme-manager token create --owner shop --scope create,read --domain '*.shop.example.com'
+    acme-manager token create --scope create,read --domain '*.shop.example.com'
     acme-manager token list
     """,
 )
@@ -87,22 +87,27 @@ _setting_options = combine_options(
 
 def find_token(client: ApiClient, reference: str) -> JsonObject:
     """Return the token with this ID or name. Raises CliError, which does not quote the text: it may be a secret."""
-    matches = [token for token in client.get_all("/token") if reference in _list_references(token)]
+    owner, name = split_owner(reference)
+    matches = [
+        token
+        for token in client.get_all("/token")
+        if name and name in {token["id"], token.get("token_name")} and owner in {None, token["username"]}
+    ]
     if not matches:
         raise CliError("no token has this ID or name", "Run 'acme-manager token list' to see the tokens.")
     if len(matches) > 1:
-        lines = [_list_references(token)[-1] for token in matches]
+        lines = [f"{token['username']}/{name}" for token in matches]
         raise InvalidInput("several tokens have this name", "\n  ".join(["Use one of these:", *lines]))
     return matches[0]
 
 
-def _list_references(token: JsonObject) -> list[str]:
-    name = token.get("token_name")
-    return [token["id"], name, f"{token['username']}/{name}"] if name else [token["id"]]
+def find_token_id(client: ApiClient, reference: str) -> str:
+    """Return the ID of the token with this name. An ID is not looked up, because its token may be revoked."""
+    return reference if _TOKEN_ID.fullmatch(reference) else str(find_token(client, reference)["id"])
 
 
 def _describe_token(token: JsonObject) -> str:
-    return f"the token {token.get('token_name') or token['id']} of '{token['username']}'"
+    return format_with_owner(f"the token {token.get('token_name') or token['id']}", token["username"])
 
 
 def _require_support_for_installs(client: ApiClient) -> None:
@@ -124,7 +129,7 @@ def _encode_duration(duration: str) -> str:
 @group.command(
     "list",
     examples="""
-    acme-manager token list --owner shop
+    acme-manager token list
     acme-manager token list --created-by anna
     """,
 )
@@ -165,7 +170,7 @@ def show_token(session: Session, reference: str | None) -> None:
         [
             ("ID", token["id"]),
             ("Name", token.get("token_name")),
-            ("Owner", token["username"]),
+            ("Owner", format_owner(token["username"])),
             ("Purpose", token.get("purpose")),
             ("Scope", token.get("scope")),
             ("Domains", token.get("domains", "none" if token.get("certificates") else "any")),
@@ -184,21 +189,26 @@ def show_token(session: Session, reference: str | None) -> None:
 @group.command(
     "create",
     examples="""
-    acme-manager token create --owner shop --name shop-ci --scope create,read,update --domain '*.shop.example.com'
-    acme-manager token create --owner payments --scope create,read --issuer private-client -o worker.token
-    acme-manager token create --owner shop --scope read --install wildcard
+    acme-manager token create shop-ci --scope create,read,update --domain '*.shop.example.com'
+    acme-manager token create --scope create,read --issuer private-client -o worker.token
+    acme-manager token create --scope read --install wildcard
     """,
 )
-@click.option(
-    "--owner", "username", required=True, metavar="OWNER", help="The team or service that the token acts for."
-)
+@click.argument("name", required=False)
+@click.option("--owner", "username", metavar="OWNER", help="Needed only if the server has several owners.")
 @list_option("--scope", required=True, metavar="SCOPE", help=_SCOPE_HELP)
 @click.option("--duration", default="90d", show_default=True, metavar="DURATION", help="The lifetime, or 'never'.")
 @_setting_options
 @_secret_output_option
 @click.pass_obj
-def create_token(session: Session, /, duration: str, output: str, **settings: Any) -> None:
+def create_token(session: Session, /, name: str | None, duration: str, output: str, **settings: Any) -> None:
     """Create an API token, and print its secret once."""
+    if name is not None:
+        if settings["token_name"] not in {None, name}:
+            raise click.UsageError("give either NAME or --name")
+        settings["token_name"] = name
+    if settings["token_name"]:
+        settings["username"], settings["token_name"] = split_owner(settings["token_name"], settings["username"])
     body = {**omit_unset(settings), "duration": _encode_duration(duration)}
     if "installs" in body:
         _require_support_for_installs(session.admin_client)
@@ -348,8 +358,7 @@ def update_token(
 def review_token(session: Session, reference: str) -> None:
     """Show the ACME accounts and private keys that a leaked token could obtain. For a revoked token, give its ID."""
     client = session.admin_client
-    token_id = reference if _TOKEN_ID.fullmatch(reference) else find_token(client, reference)["id"]
-    review = client.get("/access-review", {"token": token_id})
+    review = client.get("/access-review", {"token": find_token_id(client, reference)})
     session.print_details(review, print_access_review)
     if not review["tokens"]:
         print_note("The token no longer exists. Its restrictions are unknown, so all keys of its owner are listed.")
@@ -360,7 +369,7 @@ def review_token(session: Session, reference: str) -> None:
 @confirmation_options
 @click.pass_obj
 def revoke_token(session: Session, reference: str, yes: bool) -> None:
-    """Revoke a token. The owner's certificates stay, and are still renewed."""
+    """Revoke a token. Its certificates stay, and are still renewed."""
     token = find_token(session.admin_client, reference)
     confirm_action(
         session,

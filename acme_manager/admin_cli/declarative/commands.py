@@ -79,7 +79,9 @@ _plan_options = combine_options(
 @_owner_option("Export only this owner's resources.")
 @click.pass_obj
 def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
-    """Print the issuers, DNS credentials, teams, named tokens, certificates and endpoints as a file for 'apply'.
+    """Print the server's certificates and other resources as a file for 'apply'.
+
+    Resources are issuers, DNS credentials, teams, named tokens, certificates and endpoints.
 
     The file has no secrets. It leaves out tokens without a name, and the certificates of agents, ACME clients and
     others that hold their own keys. A read-only API key is enough. An API token exports the certificates and
@@ -271,7 +273,9 @@ def apply(
     yes: bool,
     **plan_options: Any,
 ) -> int:
-    """Make issuers, DNS credentials, teams, named tokens, certificates and endpoints match resource files.
+    """Make the server match resource files.
+
+    Resources are issuers, DNS credentials, teams, named tokens, certificates and endpoints.
 
     The command shows its plan and asks for confirmation. If a file has a mistake, nothing is changed. The secret of a
     new token is shown only once. 'acme-manager export' prints a file to start from, and 'acme-manager schema' describes

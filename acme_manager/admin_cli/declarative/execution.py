@@ -15,7 +15,7 @@ from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSU
 from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
 from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, NoAccess
+from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, ExitCode, NoAccess
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count
@@ -149,7 +149,7 @@ class PlanExecutor:
         try:
             return self._send_change(client, change)
         except CliError as error:
-            if error.exit_code == ExitCode.NO_ACCESS:
+            if error.exit_code == ExitCode.NO_ACCESS and not isinstance(error, ConnectionLost):
                 self._has_lost_access = True
             status: Status = "pending" if error.exit_code == ExitCode.APPROVAL_PENDING else "failed"
             return Outcome(change, status, _describe_failure(change, error), error.exit_code)
@@ -230,7 +230,7 @@ def _change_endpoint(client: ApiClient, change: Change) -> None:
         assert change.existing is not None
         client.delete(build_path("endpoints", change.existing.record["id"]))
     else:
-        client.post("/endpoints", build_request_body(ENDPOINT, change.settings))
+        client.request("POST", "/endpoints", body=build_request_body(ENDPOINT, change.settings), is_repeatable=True)
 
 
 def _issue_token_secret(client: ApiClient, change: Change) -> str:
