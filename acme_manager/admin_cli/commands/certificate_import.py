@@ -271,7 +271,8 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
         record = _post(session.client, "/certificate/automate", reference.owner, body)
     session.print_result(
         {"id": reference.id, **record},
-        f"{reference.label} is now renewed automatically by {issuer}, and valid until {format_time(record['expires'])}.",
+        f"{reference.label} is now renewed automatically by {issuer}, "
+        f"and valid until {format_time(record['expires'])}.",
     )
     print_note(
         "The imported version stays valid: to go back, import its files again. If its key has leaked, revoke that "

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.object_names import format_id, split_owner
 from acme_manager.admin_cli.options import combine_options
 from acme_manager.admin_cli.text import format_command

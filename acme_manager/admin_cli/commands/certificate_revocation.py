@@ -87,8 +87,8 @@ def replace_key(
     if result.get("imported"):
         session.print_result(
             result,
-            f"{reference.label} is imported, so its key is not replaced yet. Run 'acme-manager certificate csr', import "
-            "the new certificate, and revoke the old certificate at its CA.",
+            f"{reference.label} is imported, so its key is not replaced yet. Run 'acme-manager certificate csr', "
+            "import the new certificate, and revoke the old certificate at its CA.",
         )
         return ExitCode.NEEDS_ATTENTION
     _warn_about_imported_versions(session, reference)

@@ -77,7 +77,10 @@ def list_credentials(session: Session) -> None:
         "Status": _describe_status,
     }
     empty = "No DNS credentials. To add credentials, see 'acme-manager dns create --help'."
-    session.print_list(session.admin_client.get_all("/dns/credentials"), columns, empty=empty)
+    entries = session.admin_client.get_all("/dns/credentials")
+    if not any(entry["owners"] for entry in entries):
+        del columns["Owners"]
+    session.print_list(entries, columns, empty=empty)
 
 
 def print_credentials(credentials: JsonObject) -> None:

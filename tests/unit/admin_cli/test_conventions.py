@@ -16,6 +16,7 @@ from acme_manager.admin_cli import completion
 from acme_manager.admin_cli.commands import login
 from acme_manager.admin_cli.durations import DAYS, Duration, convert_day_range, parse_duration
 from acme_manager.admin_cli.errors import NoAccess
+from acme_manager.admin_cli.session import Session
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel
@@ -24,7 +25,7 @@ from tests.parts.admin_cli import run_cli
 from tests.parts.program import PATIENCE
 from tests.unit.access import scene as scenes
 from tests.unit.access.scene import DOMAIN, HOST
-from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
+from tests.unit.admin_cli.cli import SHOP, list_commands, open_cli, work_in_empty_folder  # noqa: F401
 
 
 @pytest.fixture(autouse=True)
@@ -47,11 +48,36 @@ async def test_aliases_output_format_and_identity():
             assert DOMAIN in [certificate["domain"] for certificate in (await cli.run(line)).json()]
         assert "Would delete" in await cli.text(f"cert rm {DOMAIN} --dry-run")
         assert "No such command" in await cli.text("token rm x", expect=2)
-        assert "names the file ./json" in await cli.text("export -o json")
         assert "the owner 'shop'" in await cli.text("whoami", SHOP)
         assert (await cli.json("whoami"))["role"] == "administrator"
         await cli.run("cert create named.shop.example --name short --issuer test", SHOP)
         assert re.search("short .* named.shop.example", await cli.text("cert ls --expires-within 10y"))
+
+
+def test_output_format_means_the_same_in_every_command():
+    for title, command in list_commands():
+        required = []
+        for parameter in filter(lambda parameter: parameter.required, command.params):
+            value = getattr(parameter.type, "choices", ["1d"])[0]
+            required += [value] if isinstance(parameter, click.Argument) else [parameter.opts[0], value]
+        plain = command.make_context(title, list(required), obj=Session())
+        for output_format in ("json", "table"):
+            context = command.make_context(title, [*required, "-o", output_format], obj=Session())
+            assert context.obj.json == (output_format == "json"), title
+            assert context.params.get("output") == plain.params.get("output"), title
+        for output_format in ("yaml", "JSON", "csv"):
+            with pytest.raises(click.UsageError):
+                command.make_context(title, [*required, "-o", output_format], obj=Session())
+
+
+async def test_secret_goes_to_a_file_named_json_only_by_its_path(tmp_path):
+    async with open_cli() as cli:
+        create = "token create --owner shop --scope read -o"
+        assert (await cli.run(f"{create} json")).json()["token"]
+        assert (await cli.run("export -o json")).json()
+        assert not (tmp_path / "json").exists()
+        await cli.run(f"{create} ./json")
+        assert (tmp_path / "json").read_text()
 
 
 async def test_single_labels_change_without_touching_the_others():
