@@ -77,10 +77,10 @@ class ApiClient:
         """Return the JSON document at a path."""
         return self.request("GET", path, query=query).json()
 
-    def exists(self, path: str) -> bool:
+    def exists(self, path: str, query: Query | None = None) -> bool:
         """Return False if the server answers 404 for a path, and True if it returns a document."""
         try:
-            self.get(path)
+            self.get(path, query)
         except ApiError as error:
             if error.status != 404:
                 raise

@@ -107,6 +107,8 @@ def find_certificate(client: ApiClient, certificate: str, owner: str | None, iss
         return _resolve_domain_of_owner(client, exact, issuer) if exact.name else exact
     filters = {"owner": owner, "issuer": issuer}
     matches = [*_search(client, **filters, name=certificate), *_search(client, **filters, domain=certificate)]
+    if issuer and not matches:  # after a move, the server's filter no longer matches the issuer in the ID
+        matches = [match for match in _search(client, owner=owner, domain=certificate) if match.issuer == issuer]
     if matches:
         return _require_one(matches, certificate)
     similar = _search(client, **filters, q=certificate)
@@ -178,7 +180,7 @@ def _resolve_domain_of_owner(client: ApiClient, exact: CertificateRef, issuer: s
         not ids
         or _search(client, **exact.query)
         or exact.id in list_readable_ids(client, "/certificates/deleted", {"owner": exact.owner, "q": exact.name})
-        or client.get("/certificate/attempts", exact.query)
+        or client.exists("/certificate/attempts", exact.query)
     ):
         return exact
     return _require_one(list(map(CertificateRef.from_id, ids)), exact.id)

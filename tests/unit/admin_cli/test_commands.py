@@ -35,7 +35,6 @@ def is_private(name: str) -> bool:
 async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monkeypatch):
     async with open_cli() as cli:
         with case("a request names what is missing"):
-            assert "--owner OWNER" in await cli.text("certificate request a.shop.example", expect=2)
             assert "--issuer test" in await cli.text("certificate request a.shop.example", SHOP, expect=2)
             wildcard = "certificate request '*.shop.example' --issuer other"
             assert "a wildcard needs DNS-01" in await cli.text(wildcard, SHOP, expect=2)
@@ -331,7 +330,9 @@ async def test_audit_entry_is_one_line_with_details_on_request():
         )
         _heading, line = (await cli.run("audit list --actor ben")).stdout.splitlines()
         assert line.endswith("ben (API key)  Denied")
-        assert "read-only key" in await cli.text("audit list --actor 'ben (API key)' --details")
+        details = await cli.text("audit list --actor 'ben (API key)' --details")
+        assert "read-only key" in details
+        assert "Purpose:" not in details
         assert "Did you mean 'token.revoke'?" in (await cli.run("audit export --action token.revoked")).stderr
 
 

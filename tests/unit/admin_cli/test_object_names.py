@@ -115,11 +115,13 @@ async def test_sole_owner_is_never_needed_or_mentioned():
                 "certificate list-csrs",
                 "certificate cancel-csr mail --yes",
                 "certificate import shop.crt --yes",
+                "certificate automate shop.example.com --to test --yes",
+                "certificate show shop.example.com --issuer imported",
                 "certificate renew www.example.com",
                 "certificate show www.example.com",
                 "token create ci --scope read",
                 "token show ci",
-                "endpoint add 127.0.0.1:1 --certificate www.example.com --agent gateway --no-wait",
+                "endpoint add 127.0.0.1:1 --server-name www.example.com --certificate www.example.com --agent gateway --no-wait",
                 "endpoint show 127.0.0.1:1",
                 "certificate revoke www.example.com --dry-run",
                 *(f"{group} list" for group in ("certificate", "token", "endpoint", "host", "alert", "audit")),
@@ -135,7 +137,8 @@ async def test_sole_owner_is_never_needed_or_mentioned():
                 await run(line)
             await run("certificate show www", [1])
             await run("certificate request www.example.com --issuer test --key-type ec384", [1])
-            assert [line for line in transcript if UNWANTED_WORDS.search(line)] == []
+            mentions = [line for line in transcript if UNWANTED_WORDS.search(line)]
+            assert not mentions, "\n".join(mentions)
 
             assert '"default/test/www.example.com"' in await run("certificate list --json")
             await run("token create web/ci --scope read")

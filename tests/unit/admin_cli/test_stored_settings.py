@@ -7,6 +7,7 @@ from unittest import mock
 import attrs
 import click
 
+from tests.fakes.offline_ca import CA_BUNDLE
 from tests.unit.access.scene import given_stored_dns_credentials
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
 
@@ -15,13 +16,16 @@ SECRET_FIELD = "RFC2136_TSIG_SECRET"
 CREATE = "dns create lab --provider rfc2136 --zone lab.example --set RFC2136_NAMESERVER=127.0.0.1:1"
 
 
-async def test_issuer_from_creation_to_deletion():
+async def test_issuer_from_creation_to_deletion(tmp_path):
     async with open_cli() as cli:
         settings = cli.scene.services.settings
         assert "letsencrypt" in await cli.text("issuer create lab --ca letsencrpyt", expect=2)
         create = "issuer create lab --ca https://ca.test/lab --eab-kid key-1 --fallback test"
         assert "The test passed" in await cli.text(create, stdin=SECRET)
         assert "issuer update lab" in await cli.text(create, expect=1)
+        (tmp_path / "ca.pem").write_bytes(CA_BUNDLE)
+        preview = await cli.text("issuer update lab --ca-bundle ca.pem --dry-run")
+        assert ("ca_bundle: (none) -> " in preview, "BEGIN" in preview) == (True, False)
         before = settings.issuers["lab"]
         assert (await cli.json("issuer update lab --max-days 90 --clear fallback"))["test"]["ok"]
         assert settings.issuers["lab"] == attrs.evolve(before, max_days=90, fallback=())
