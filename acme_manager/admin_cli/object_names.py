@@ -6,8 +6,7 @@ import click
 
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.session import Session
-
-DEFAULT_OWNER = "default"  # as the server names the first owner
+from acme_manager.object_ids import DEFAULT_OWNER, shorten_id
 
 
 def split_owner(text: str, owner: str | None = None) -> tuple[str | None, str]:
@@ -39,6 +38,5 @@ def format_with_owner(name: str, owner: str) -> str:
 
 def format_id(object_id: str) -> str:
     """Return an ID for display: only its name or domain, as long as nobody has chosen an owner."""
-    if object_id.startswith(f"{DEFAULT_OWNER}/") and not format_owner(DEFAULT_OWNER):
-        return object_id.split("/", 2)[-1]
-    return object_id
+    short_id = shorten_id(object_id)
+    return object_id if short_id == object_id or format_owner(DEFAULT_OWNER) else short_id
