@@ -44,6 +44,9 @@ common:
   # The install command and PKCS#12 downloads need a key that the server generated.
   # server_managed_keys: true
 
+  # If true, administrators can download private keys and PKCS#12 files (docs/access/roles.md). `init` sets true.
+  # admin_key_downloads: false
+
   # If true, API updates and deletions that omit `revoke` revoke the old certificate (docs/reference/api.md).
   # revoke_by_default: false
 

@@ -147,6 +147,7 @@ class ServerConfigWriter:
         api_key, key_hash = generate_api_key()
         common = {
             "api_keys": [{"hash": key_hash, "purpose": contact or "administrator"}],
+            "admin_key_downloads": True,
             "ring_keys": [_generate_base64_secret()],
             "rootpath_certificate": str(places.state_dir / "certificates"),
         }

@@ -201,6 +201,7 @@ class CommonConfig:
     ring_members: tuple[str, ...] = ()  # all nodes, as in -ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
+    admin_key_downloads: bool = False  # true: administrators can download private keys; `init` writes true
     revoke_by_default: bool = False  # true: API updates and deletions that omit `revoke` revoke the old certificate
     test_copy: bool = False  # true: a read-only copy for testing a restore (domain/cluster/copy_mode.py)
     issuers_from_file_only: bool = False  # true: issuers and DNS credentials in storage are neither used nor accepted

@@ -190,6 +190,7 @@ def build_dev_config(folder: DevDataFolder, state: PersistedDevState, openbao: R
     return {
         "common": {
             "api_key_hash": hash_secret(state.api_key),
+            "admin_key_downloads": True,
             "rootpath_account": str(folder.accounts),
             "rootpath_certificate": str(folder.certificates),
         },

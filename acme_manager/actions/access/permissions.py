@@ -26,7 +26,7 @@ from acme_manager.http_server.requests.request import current_request, current_s
 class Viewer:
     """The user or API client that sends a request, with their permissions.
 
-    An administrator can see and do everything except download private keys. An owner sees only their own certificates.
+    An administrator can see and do everything, but needs a setting for keys. An owner sees only their own certificates.
     An `auditor` sees as much as an administrator, but can change only what they may as an owner. If `ui.public_read` is
     set, anonymous (`public`) viewers can see everything and change nothing.
     """

@@ -11,20 +11,17 @@ from quart import Response
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.certificates import build_fingerprint_fields
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
     certificate_from_json,
 )
-from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle, export_stored_certificate_as_pkcs12
+from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle
 from acme_manager.errors import (
-    AccessDenied,
     AcmeManagerError,
     CertificateNotFound,
     InvalidRequest,
-    NotAuthenticated,
     StorageUnavailable,
 )
 from acme_manager.http_server.requests.request import current_request, current_services, record_certificate_fetch
@@ -109,57 +106,11 @@ async def read_chain_and_versions(certificate_id: CertificateId) -> StoredChainA
     return StoredChainAndVersions(chain=chain, warnings=warnings, versions=versions or (), read_error="; ".join(errors))
 
 
-def can_download_private_key(viewer: Viewer, owner: str) -> bool:
-    """Return whether the viewer may download an owner's private keys: only the owner may, administrators can't."""
-    return not viewer.admin and viewer.owner == owner and Scope.READ in viewer.scope
-
-
 async def fetch_certificate_for_download(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:
     """Read a certificate from storage, and record the download. Raises CertificateNotFound, StorageUnavailable."""
     stored = await current_services().certificates.actions.get(certificate_id, viewer.read_access)
     record_certificate_fetch(stored.certificate.id, by=viewer.actor)
     return stored
-
-
-async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -> None:
-    """Check the viewer's credential again. Call this after reading a private key, and before returning the key.
-
-    The key is current, while this node's copy of the credential may not be. Raises NotAuthenticated, AccessDenied,
-    StateNotCurrent, and the errors of storage.
-    """
-    services = current_services()
-    if viewer.session is not None:
-        if not await services.access.sessions.confirm_session(viewer.session, strict=True):
-            raise NotAuthenticated("the session has ended: log in again")
-    elif viewer.token is not None:
-        await services.access.freshness.confirm_token(viewer.token.id, strict=True)
-    if viewer.token is not None:
-        current_viewer = Viewer.from_token(services.access.tokens.require_same_secret(viewer.token))
-        require_private_key_access(current_viewer, certificate.owner)
-        if not current_viewer.read_access.covers(certificate):
-            raise AccessDenied(
-                f"the token may no longer read the certificate '{certificate.key}': ask an administrator for a token "
-                "that covers the certificate's names and issuer"
-            )
-
-
-async def fetch_certificate_with_private_key(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:
-    """Read a certificate for the download of its key. Raises the errors of `confirm_private_key_access` too."""
-    require_private_key_access(viewer, certificate_id.owner)
-    stored = await fetch_certificate_for_download(viewer, certificate_id)
-    await confirm_private_key_access(viewer, stored.certificate)
-    current_request().set_audit_subject(stored.certificate)
-    current_request().audit_fields = build_fingerprint_fields(stored)
-    return stored
-
-
-def require_private_key_access(viewer: Viewer, owner: str) -> None:
-    """Raise AccessDenied unless the viewer may download an owner's private keys."""
-    if not can_download_private_key(viewer, owner):
-        raise AccessDenied(
-            "only the certificate's owner can download its private key; administrators can't. Log in with one of the "
-            "owner's tokens. The token needs the scope 'read'"
-        )
 
 
 async def download_pem_part(viewer: Viewer, certificate_id: CertificateId, part: str) -> Response:
@@ -176,13 +127,6 @@ async def download_pem_part(viewer: Viewer, certificate_id: CertificateId, part:
             f"the certificate '{certificate_id.key}' can't be read from storage: {error}. Try renewing the certificate"
         ) from error
     return make_certificate_download(stored, content.encode(), extension, PEM_CONTENT_TYPE)
-
-
-async def download_as_pkcs12(viewer: Viewer, certificate_id: CertificateId, password: str, *, legacy: bool) -> Response:
-    """Return certificate, chain and private key in one password-protected file. Raises AccessDenied, InvalidRequest."""
-    stored = await fetch_certificate_with_private_key(viewer, certificate_id)
-    content = export_stored_certificate_as_pkcs12(stored, password, legacy=legacy)
-    return make_certificate_download(stored, content, ".p12", "application/x-pkcs12")
 
 
 def get_last_requested_settings(certificate_id: CertificateId) -> Certificate:

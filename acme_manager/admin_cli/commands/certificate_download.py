@@ -24,7 +24,7 @@ from acme_manager.admin_cli.confirmation import (
     confirmation_options,
     end_if_dry_run,
 )
-from acme_manager.admin_cli.errors import CliError, InvalidInput, NoAccess
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
 from acme_manager.admin_cli.output import is_terminal, print_json, print_note, print_or_save, read_secret
 from acme_manager.admin_cli.overwriting import check_overwrite
@@ -66,9 +66,9 @@ def download_certificate(
 ) -> None:
     """Download a certificate and its private key, as PEM files or as PKCS#12 (PFX).
 
-    Without --part, the command writes NAME.crt with the full chain, and NAME.key, which only you can read. The private
-    key needs an API token of the certificate's owner. Renewals don't update downloaded files: to keep a host up to
-    date, use 'acme-manager host add'.
+    Without --part, the command writes NAME.crt with the full chain, and NAME.key, which only you can read. An
+    administrator gets the key only if the server has the setting common.admin_key_downloads. Renewals don't update
+    downloaded files: to keep a host up to date, use 'acme-manager host add'.
     """
     if part != "pkcs12" and (password_file or legacy):
         raise InvalidInput("--password-file and --legacy need --part pkcs12")
@@ -87,7 +87,7 @@ def download_certificate(
         _confirm_overwrite(session, {Path(output or ""): part}, yes=options["yes"])
     password = ""
     if part == "pkcs12":
-        client = _require_token_of_owner(session, reference)
+        client = _choose_client_for_key(session, reference)
         password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
         content = _fetch_pkcs12(client, reference, password, legacy=legacy)
     elif part == "key":
@@ -111,30 +111,37 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
     stem = re.sub(r"^[.-]|[^A-Za-z0-9._-]", "_", reference.name or reference.domain)
     certificate_path = folder / f"{stem}.crt"
     key_path = folder / f"{stem}.key"
-    files = {}
-    if _has_token_of_owner(session, reference):
-        # One response has both parts, so a renewal can't come between the certificate and its key.
-        record = session.token_client.get(reference.path, reference.query)
-        chain = "" if record["ca_issuer"].strip() in record["cert"] else record["ca_issuer"]
-        files[certificate_path] = f"{record['cert'].rstrip()}\n{chain}".encode()
-        if record.get("private_key"):
-            files[key_path] = record["private_key"].encode()
-    else:
-        files[certificate_path] = _fetch_public_part(session.client, reference, "fullchain")
-        print_note(f"The private key is not included. {_format_token_advice(reference)}")
-    if key_path not in files and match_key_file(key_path, files[certificate_path]) is KeyMatch.OTHER_KEY:
+    part_by_path = {certificate_path: "fullchain", key_path: "key"}
+    has_token = _has_token_of_owner(session, reference)
+    refusal = "" if has_token else _explain_refusal_of_api_key(session.client, reference)
+    if has_token or refusal:
+        if refusal:
+            key = b""
+            fullchain = _fetch_public_part(session.client, reference, "fullchain")
+            print_note(f"The private key is not included: {refusal}.")
+        else:
+            key, fullchain = _fetch_pair_with_token(session.token_client, reference)
+        if not key:
+            _reject_foreign_key_file(key_path, fullchain)
+            del part_by_path[key_path]
+        _confirm_overwrite(session, part_by_path, yes=yes)
+    else:  # a dry run or a declined question must not count as a download
+        _confirm_overwrite(session, part_by_path, yes=yes)
+        key, fullchain = _fetch_pair_with_api_key(session.client, reference)
+    for path, part in reversed(part_by_path.items()):  # the key first, while the old certificate identifies the old key
+        rule = build_download_rule(part, path, lambda: fullchain)
+        write_file(path, key if path == key_path else fullchain, private=path == key_path, rule=rule)
+    names = list(map(str, part_by_path))
+    session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
+
+
+def _reject_foreign_key_file(key_path: Path, fullchain: bytes) -> None:
+    if match_key_file(key_path, fullchain) is KeyMatch.OTHER_KEY:
         raise CliError(
             f"nothing was written, because the key in {key_path} does not belong to the current certificate",
-            "Download the key too, with an API token of the owner. If the key is kept elsewhere, remove that file, or "
-            "add --part fullchain --output FILE.",
+            "Download the key too. If the key is kept elsewhere, remove that file, or add --part fullchain --output "
+            "FILE.",
         )
-    part_by_path = {path: "key" if path == key_path else "fullchain" for path in files}
-    _confirm_overwrite(session, part_by_path, yes=yes)
-    for path, part in reversed(part_by_path.items()):  # the key first, while the old certificate identifies the old key
-        rule = build_download_rule(part, path, lambda: files[certificate_path])
-        write_file(path, files[path], private=path == key_path, rule=rule)
-    names = list(map(str, files))
-    session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
 
 
 def _confirm_overwrite(session: Session, part_by_path: Mapping[Path, str], *, yes: bool) -> None:
@@ -152,15 +159,39 @@ def _has_token_of_owner(session: Session, reference: CertificateRef) -> bool:
     return bool(session.context.token) and session.token_client.get("/whoami")["owner"] == reference.owner
 
 
-def _require_token_of_owner(session: Session, reference: CertificateRef) -> ApiClient:
-    if not _has_token_of_owner(session, reference):
-        raise NoAccess("an admin API key never gets private keys", _format_token_advice(reference))
-    return session.token_client
-
-
-def _format_token_advice(reference: CertificateRef) -> str:
+def _explain_refusal_of_api_key(client: ApiClient, reference: CertificateRef) -> str:
+    """Return why the admin API key can't download the private key, or an empty string if it can."""
+    try:
+        return str(client.get("/certificates/key-access", reference.query)["reason"])
+    except ApiError as error:
+        if error.problem_type != "no-such-page":
+            raise
     create = format_command("token", "create", "--owner", reference.owner, "--scope", "read", "--duration", "1h")
-    return f"Log in with an API token of '{reference.owner}', or set ACME_MANAGER_TOKEN. To get a token, run: {create}"
+    return f"this server's release gives private keys only to API tokens. Log in with the token from `{create}`"
+
+
+def _choose_client_for_key(session: Session, reference: CertificateRef) -> ApiClient:
+    if _has_token_of_owner(session, reference):
+        return session.token_client
+    refusal = _explain_refusal_of_api_key(session.client, reference)
+    if refusal:
+        raise NoAccess(refusal)
+    return session.client
+
+
+def _fetch_pair_with_token(client: ApiClient, reference: CertificateRef) -> tuple[bytes, bytes]:
+    """Return the key, if any, and the full chain. One response has both, so a renewal can't come between them."""
+    record = client.get(reference.path, reference.query)
+    chain = "" if record["ca_issuer"].strip() in record["cert"] else record["ca_issuer"]
+    return record.get("private_key", "").encode(), f"{record['cert'].rstrip()}\n{chain}".encode()
+
+
+def _fetch_pair_with_api_key(client: ApiClient, reference: CertificateRef) -> tuple[bytes, bytes]:
+    """Return the key and the full chain, from one response."""
+    body = {**reference.body, "combined": True}
+    content = client.request("POST", "/certificates/key", query={"owner": reference.owner}, body=body).content
+    key, first_line, rest = content.partition(b"-----BEGIN CERTIFICATE-----")
+    return key, first_line + rest
 
 
 def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) -> bytes:
@@ -168,12 +199,14 @@ def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) 
 
 
 def _fetch_private_key(session: Session, reference: CertificateRef) -> bytes:
-    key = _require_token_of_owner(session, reference).get(reference.path, reference.query).get("private_key")
+    client = _choose_client_for_key(session, reference)
+    fetch_pair = _fetch_pair_with_api_key if client.is_admin else _fetch_pair_with_token
+    key, _ = fetch_pair(client, reference)
     if not key:
         raise CliError(
             f"the server has no private key for {reference.id}", "The key is on the host that created the CSR."
         )
-    return str(key).encode()
+    return key
 
 
 def _fetch_pkcs12(client: ApiClient, reference: CertificateRef, password: str, *, legacy: bool) -> bytes:

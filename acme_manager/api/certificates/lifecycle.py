@@ -1,6 +1,6 @@
 """`/api/v1/certificate`: check a request, and request, update, read and delete certificates.
 
-Administrators act for any owner, which they name in the query parameter `owner`. They never get a private key.
+Administrators act for any owner, which they name in the query parameter `owner`. These routes give them no key.
 """
 
 from __future__ import annotations
@@ -17,10 +17,6 @@ from acme_manager.actions.access.owners import check_new_owner
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.actions.certificates.cancellation import cancel_running_order
 from acme_manager.actions.certificates.deleted import restore_deleted_certificate
-from acme_manager.actions.certificates.details import (
-    can_download_private_key,
-    confirm_private_key_access,
-)
 from acme_manager.actions.certificates.listing import (
     CertificateListQuery,
     CertificateListRequest,
@@ -28,6 +24,7 @@ from acme_manager.actions.certificates.listing import (
     CertificateLookupQuery,
     encode_certificate_metadata,
 )
+from acme_manager.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
 from acme_manager.api.access.queued_requests import (
     QueuedRequestResponse,
     QueueQuery,
@@ -619,7 +616,7 @@ def _set_request_certificate_names(issuer: str, domain: str, name: str, *, inclu
 
 async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
     """Return the certificate, with its private key only for the owner. Raises as `confirm_private_key_access` does."""
-    if not (stored.private_key and can_download_private_key(viewer, stored.certificate.owner)):
+    if not (stored.private_key and gets_key_with_certificate(viewer, stored.certificate.owner)):
         return attrs.evolve(stored, private_key="")
     await confirm_private_key_access(viewer, stored.certificate)
     request = current_request()

@@ -83,7 +83,7 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
     Empty fields are omitted, except `cert`, `ca_issuer` and `url`.
 
     - `private_key`: included if the server generated the key and the token has the scope `read`. The admin API key
-      never gets it.
+      gets a key only from POST `/api/v1/certificates/key`.
     - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
     - `impact`: after an update or a renewal that may break hosts and clients, these hosts and clients.
     - `warnings`: included after a write if clients may reject the certificate, such as for an incomplete chain.

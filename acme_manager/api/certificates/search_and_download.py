@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Annotated
 
@@ -13,9 +14,15 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.permissions import require_viewer
-from acme_manager.actions.certificates.details import download_as_pkcs12, download_pem_part, read_chain_and_versions
+from acme_manager.actions.access.permissions import Viewer, require_viewer
+from acme_manager.actions.certificates.details import download_pem_part, read_chain_and_versions
 from acme_manager.actions.certificates.listing import CertificateLookupQuery, RenewalPlanResponse
+from acme_manager.actions.certificates.private_keys import (
+    download_as_pkcs12,
+    download_key_as_pem,
+    explain_unavailable_key,
+    require_private_key_access,
+)
 from acme_manager.actions.certificates.table import make_certificates_csv
 from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
@@ -41,7 +48,7 @@ from acme_manager.api.certificates.schemas import OrderAttemptResponse
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.certificates.labels import parse_label_filter
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
@@ -52,6 +59,7 @@ from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
+from acme_manager.http_server.forwarding.forward import serve_on_leader
 from acme_manager.http_server.middleware import with_audit_action
 from acme_manager.http_server.openapi import ANY_CALLER, Csv, File, describe_route
 from acme_manager.http_server.requests.bodies import read_json_body
@@ -229,6 +237,23 @@ class Pkcs12Params(RenewParams):
     legacy: bool = False
 
 
+@attrs.frozen(kw_only=True)
+class KeyDownloadParams(RenewParams):
+    """The body of POST `/api/v1/certificates/key`: a certificate by `name`, or by `issuer` and `domain`.
+
+    With `combined`, the certificate and its chain follow the key.
+    """
+
+    combined: bool = False
+
+
+class KeyAccessResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the caller can download a certificate's private key. If not, `reason` says why."""
+
+    downloadable: bool
+    reason: str
+
+
 class IssuerOption(msgspec.Struct, frozen=True, kw_only=True):
     """An issuer that the caller may use. `error` says why the CA is unavailable.
 
@@ -343,19 +368,66 @@ async def download_certificate() -> Response:
     return await download_pem_part(viewer, certificate_id, parse_query(CertificateFileQuery).part or "fullchain")
 
 
+@routes.get("/key-access")
+@describe_route(
+    {200: KeyAccessResponse}, query=CertificateLookupQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
+)
+async def show_key_access() -> Response:
+    """Check whether the caller can download a certificate's private key, without downloading the key."""
+    viewer = await require_viewer()
+    certificate_id = parse_certificate_lookup(parse_owner(viewer))
+    certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
+    reason = explain_unavailable_key(viewer, certificate)
+    return json_response(KeyAccessResponse(downloadable=not reason, reason=reason))
+
+
+@routes.post("/key")
+@describe_route(
+    {200: File},
+    body=KeyDownloadParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 408, 413, 503),
+)
+@with_audit_action("key.download")
+async def download_certificate_key() -> Response:
+    """Download a certificate's private key as a PEM file.
+
+    A token needs the scope `read`. An admin API key needs the setting `common.admin_key_downloads`.
+    """
+    viewer = await require_viewer()
+    params = await read_json_body(KeyDownloadParams, strict=True)
+    return await _serve_key_download(viewer, params, partial(download_key_as_pem, combined=params.combined))
+
+
 @routes.post("/pkcs12")
-@describe_route({200: File}, body=Pkcs12Params, query=OwnerQuery, problems=(400, 401, 403, 404, 408, 413, 503))
+@describe_route(
+    {200: File}, body=Pkcs12Params, query=OwnerQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 408, 413, 503)
+)
 @with_audit_action("key.download")
 async def download_certificate_as_pkcs12() -> Response:
     """Download a certificate with its private key as PKCS#12 (`.p12`, `.pfx`).
 
-    Requires a token of the certificate's owner with the scope `read`. The admin API key can't download private keys.
+    A token needs the scope `read`. An admin API key needs the setting `common.admin_key_downloads`.
     """
     viewer = await require_viewer()
     params = await read_json_body(Pkcs12Params, strict=True)
+    download = partial(download_as_pkcs12, password=params.password, legacy=params.legacy)
+    return await _serve_key_download(viewer, params, download)
+
+
+async def _serve_key_download(
+    viewer: Viewer, params: RenewParams, download: Callable[[Viewer, CertificateId], Awaitable[Response]]
+) -> Response:
+    """Serve a token on this node, and an administrator on the leader, which stores the audit entry first."""
     certificate_id = params.to_certificate_id(parse_optional_owner(viewer))
     current_request().set_audit_subject(certificate_id)
-    return await download_as_pkcs12(viewer, certificate_id, params.password, legacy=params.legacy)
+    if not viewer.admin:
+        return await download(viewer, certificate_id)
+    require_private_key_access(viewer, certificate_id.owner)
+    certificate_id = params.to_certificate_id(authorize_and_set_request_owner(viewer, Scope.READ))
+    current_request().set_audit_subject(certificate_id)
+    return await serve_on_leader(partial(download, viewer, certificate_id))
 
 
 @routes.get("/options")

@@ -8,7 +8,14 @@ from acme_manager.http_server.requests.request import ApiRequest
 
 _READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _LOGIN_AND_DOWNLOAD_PATHS = frozenset(
-    {"/ui/login", "/ui/login-owner", "/ui/logout", "/ui/certificate-key", "/api/v1/certificates/pkcs12"}
+    {
+        "/ui/login",
+        "/ui/login-owner",
+        "/ui/logout",
+        "/ui/certificate-key",
+        "/api/v1/certificates/key",
+        "/api/v1/certificates/pkcs12",
+    }
 )
 
 

@@ -44,6 +44,7 @@ class AccessHistory:
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
     imported_by_person: set[str] = attrs.field(factory=set)
+    downloaded_by_person: set[str] = attrs.field(factory=set)  # certificates whose private keys the person has
     changed_settings: set[tuple[str, str]] = attrs.field(factory=set)  # kind and name; saved by the person
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
     _deleted_settings: set[tuple[str, str]] = attrs.field(factory=set, init=False)
@@ -90,6 +91,8 @@ class AccessHistory:
             self.requested_by_person.add(entry.object)
         elif entry.action == "certificate.import":
             self.imported_by_person.add(entry.object)
+        elif entry.action == "key.download":
+            self.downloaded_by_person.add(entry.object)
         setting = _identify_setting(entry, "change")
         if setting is not None and setting not in self._deleted_settings:
             self.changed_settings.add(setting)

@@ -159,7 +159,9 @@ class AccessReviewer:
         origins += filter(None, (account.origin for account in credentials.accounts))
         owners = {*history.login_owners, *(origin.team for origin in origins)} - {""}
         filters = [CertificateAccessFilter(owner) for owner in owners]
-        filters += _select_by_keys(history.installable_certificates | history.imported_by_person)
+        filters += _select_by_keys(
+            history.installable_certificates | history.imported_by_person | history.downloaded_by_person
+        )
         review = await self._build_review(credentials, history, token_ids | history.obtained_token_ids, filters)
         may_be_administrator = person.has_api_key or "" in history.login_owners
         unattributed = [

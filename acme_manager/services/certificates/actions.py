@@ -338,6 +338,11 @@ class CertificateService(CertificateReader):
             caller, params, self._get_settings_for_caller(caller), self._deps.issuers, stored
         )
         self._check_cluster_supports_settings(requested)
+        if stored is not None and is_server_certificate(stored) and not is_server_certificate(requested):
+            # The edited certificate could be transferred, with the server's key in this or an earlier version.
+            raise InvalidRequest(
+                "the domain of the server's own certificate can't be edited: change acme_server.url instead", "domain"
+            )
         return (
             changes.apply_issuer_move(requested, stored, self._state.bulk_requirements_for(stored))
             if stored

@@ -1,6 +1,6 @@
 """`/ui/certificate`: the details of a certificate, of a request for one, or of a deleted certificate.
 
-Everyone who may read a certificate can download it as PEM. Only its owner can download the private key.
+Everyone who may read a certificate can download it as PEM. For keys, see actions/certificates/private_keys.py.
 """
 
 from __future__ import annotations
@@ -23,18 +23,19 @@ from acme_manager.actions.certificates.deleted import (
     restore_deleted_certificate,
 )
 from acme_manager.actions.certificates.details import (
-    PEM_CONTENT_TYPE,
     StoredChainAndVersions,
     audit_and_require_scope,
-    download_as_pkcs12,
     download_pem_part,
-    fetch_certificate_with_private_key,
     find_visible_certificate,
     get_effective_challenge,
     read_chain_and_versions,
-    require_private_key_access,
 )
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
+from acme_manager.actions.certificates.private_keys import (
+    download_as_pkcs12,
+    download_key_as_pem,
+    require_private_key_access,
+)
 from acme_manager.actions.endpoints import list_certificate_endpoints
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
@@ -43,7 +44,6 @@ from acme_manager.domain.certificates.certificate import (
     CertificateId,
     certificate_to_json,
 )
-from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.endpoints.status import list_unmonitored_names
@@ -63,7 +63,6 @@ from acme_manager.errors import (
 from acme_manager.http_server.endpoint import current_server_endpoint
 from acme_manager.http_server.requests.query import list_sent_parameters, parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.http_server.responses.downloads import make_certificate_download
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.activity.attempts import RUNNING
 from acme_manager.services.catalogue.views import CatalogueEntry
@@ -468,14 +467,8 @@ async def download_certificate_pem() -> Response:
 @form_handler(routes, "certificate-key", "key.download")
 async def download_private_key(viewer: Viewer, form: Form) -> Response:
     """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
-    stored = await fetch_certificate_with_private_key(viewer, parse_and_audit_certificate_id(viewer, form.sent))
-    if not stored.private_key:
-        raise InvalidRequest("the server does not have the private key: get it from the host that generated the CSR")
-    if form.is_checked("combined"):
-        return make_certificate_download(
-            stored, PemBundle.from_stored_certificate(stored).combined.encode(), ".combined.pem", PEM_CONTENT_TYPE
-        )
-    return make_certificate_download(stored, stored.private_key.encode(), ".key", PEM_CONTENT_TYPE)
+    certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
+    return await download_key_as_pem(viewer, certificate_id, combined=form.is_checked("combined"))
 
 
 @form_page(routes, "certificate-pkcs12")

@@ -8,7 +8,7 @@ import msgspec
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import can_move_from_issuer, needs_another_issuer
-from acme_manager.actions.certificates.details import can_download_private_key
+from acme_manager.actions.certificates.private_keys import explain_unavailable_key
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.severity import Severity
@@ -40,6 +40,7 @@ class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):
 
     download: bool
     download_key: bool
+    key_refusal: str  # why the viewer can't download the private key
     update: bool
     renew: bool
     move: bool
@@ -53,9 +54,11 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
     has_session = viewer.session is not None
     may_update = has_session and viewer.can_change_certificate(Scope.UPDATE, entry.id)
     is_renewed_by_server = not (certificate.acme_account or certificate.imported)
+    key_refusal = explain_unavailable_key(viewer, certificate)
     return PermittedActions(
         download=not viewer.public and viewer.has_scope(Scope.READ, certificate.owner),
-        download_key=has_session and not certificate.csr and can_download_private_key(viewer, certificate.owner),
+        download_key=has_session and not key_refusal,
+        key_refusal=key_refusal,
         update=may_update,
         renew=may_update and not is_ordering and is_renewed_by_server,
         move=may_update and is_renewed_by_server and can_move_from_issuer(viewer, certificate.next_issuer),

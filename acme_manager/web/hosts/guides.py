@@ -100,7 +100,7 @@ def build_installation_guides(
         SetupGuide(
             name="Windows, IIS",
             steps=(SetupStep(_build_iis_import_script(certificate), "PowerShell, as administrator"),),
-            note=f"First log in as the owner {certificate.owner}, and download the PKCS#12 file.",
+            note="First get the PKCS#12 file from the menu Download.",
         ),
         curl_guide,
     )

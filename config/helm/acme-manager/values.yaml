@@ -70,6 +70,8 @@ persistentVolumeClaimRetentionPolicy: {}
 # Any other settings of config.yml, which take precedence over the chart's. They are stored in a ConfigMap, so write a
 # secret as {from_file: /etc/secrets/NAME/KEY} or {from_env: VARIABLE}.
 config: {}
+#  common:
+#    admin_key_downloads: true
 # Additional files in /etc/acme-manager by name, such as CA bundles.
 files: {}
 # Plugins by name. Each has a `script`, and any keys of `common.plugins` in config.yml except name, path and checksum.

@@ -28,7 +28,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /certificates-csv": [SEARCH],
     "GET /certificate": [DETAILS, "GET /certificate/attempts", "GET /approvals/queued"],
     "GET /certificate-file": ["GET /certificates/download"],
-    "POST /certificate-key": ["GET /certificate/{issuer}/{domain}", "GET /certificate/{name}"],
+    "POST /certificate-key": ["POST /certificates/key"],
     "POST /certificate-pkcs12": ["POST /certificates/pkcs12"],
     "GET /certificate-request": ["GET /certificates/options"],
     "POST /certificate-request": ["POST /certificate"],

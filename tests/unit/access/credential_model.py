@@ -19,7 +19,7 @@ from tests.unit.api.world import ADMIN, Api
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import FixedClock
-from tests.unit.web.access.helpers import configure, copyable_texts, secret_of
+from tests.unit.web.access.helpers import configure, configure_common, copyable_texts, secret_of
 from tests.unit.web.browser import Browser
 
 ISSUER = "test"
@@ -439,7 +439,15 @@ class Site:
         if self.is_approved:  # an owner keeps the names that it holds
             await self.administer("DELETE", f"/certificate/{ISSUER}/{PROTECTED_CERTIFICATE['domain']}?owner={TEAM}")
 
+    async def check_downloads_of_administrator(self):
+        for is_allowed in (True, False):
+            configure_common(self.api.services, admin_key_downloads=is_allowed)
+            path = f"/api/v1/certificates/key?owner={TEAM}"
+            response = await self.api.client.post(path, json=SERVER_CERTIFICATE, headers=ADMIN)
+            assert ("PRIVATE KEY" in await response.get_data(as_text=True)) == is_allowed, "an administrator's download"
+
     async def check_all_credentials(self):
+        await self.check_downloads_of_administrator()
         for token in (*self.tokens, *self.hosts):
             path = f"/api/v1/certificate/{ISSUER}/{SERVER_CERTIFICATE['domain']}"
             response = await self.api.client.get(path, headers=bearer_headers(token.bearer))

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.refs import ObjectKind
-from tests.unit.access.principals import KEY_READERS, OTHER_TEAM, OUTSIDERS, Principal
+from tests.unit.access.principals import KEY_DOWNLOADERS, KEY_READERS, OTHER_TEAM, OUTSIDERS, Principal
 from tests.unit.access.routes import NO_BODY, Route, fill_placeholders
 from tests.unit.access.scene import ACME_DOMAIN, CONFIDENTIAL, Reply, Scene
 
@@ -92,7 +92,8 @@ def _audit_violations(route: Route, entries: list[AuditRecord]) -> Iterator[str]
 
 
 def _disclosures(route: Route, principal: Principal, reply: Reply, request: str) -> Iterator[str]:
-    if "PRIVATE KEY-----" in reply.text and principal not in KEY_READERS:
+    is_key_download = route.rule in {"POST /ui/certificate-key", "POST /api/v1/certificates/key"}
+    if "PRIVATE KEY-----" in reply.text and principal not in (KEY_DOWNLOADERS if is_key_download else KEY_READERS):
         yield "got a private key"
     if principal in OUTSIDERS and not route.discloses:
         secrets = CONFIDENTIAL if principal is Principal.ACME_ACCOUNT else (*CONFIDENTIAL, ACME_DOMAIN)

@@ -46,5 +46,7 @@ MANAGERS = ADMINISTRATOR | Principal.MEMBER
 """Who manages the tokens and hosts of `shop`."""
 KEY_READERS = Principal.MEMBER | READING_TOKENS
 """Who may get the certificate's private key."""
+KEY_DOWNLOADERS = KEY_READERS | ADMINISTRATOR
+"""Who may get the key from an explicit download. The scene has `admin_key_downloads`."""
 OUTSIDERS = ~VIEWERS
 """Who must learn nothing about the certificate."""

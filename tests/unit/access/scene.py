@@ -261,6 +261,7 @@ def _configure(settings) -> None:
             common=attrs.evolve(
                 config.common,
                 api_keys=(auditor,),
+                admin_key_downloads=True,
                 notifications=(receiver,),
                 rate_limit_enabled=True,
                 rate_limit_max_requests=9,

@@ -8,8 +8,6 @@ from acme_manager.http_server.openapi import build_openapi_document
 from tests.unit.access.api_parity import API_EQUIVALENTS, BROWSER_ONLY
 from tests.unit.access.scene import open_scene
 
-DOWNLOADS_BY_FORM = {"POST /certificate-key"}  # a POST only because it needs the CSRF token
-
 
 def find_gaps(pages: set[str], operations: set[str], table: dict[str, list[str]]) -> list[str]:
     """Return what has to change so that every page and form has an equivalent among the operations."""
@@ -22,7 +20,7 @@ def find_gaps(pages: set[str], operations: set[str], table: dict[str, list[str]]
         if page not in pages:
             gaps.append(f"{page} no longer exists: remove it from api_parity.py")
         gaps += [f"{page}: {name} is not in OpenAPI" for name in equivalents if name not in operations]
-        is_action = not page.startswith("GET ") and page not in DOWNLOADS_BY_FORM
+        is_action = not page.startswith("GET ")
         if not equivalents or (is_action and all(name.startswith("GET ") for name in equivalents)):
             gaps.append(f"{page} needs an API route that does the same")
     return gaps

@@ -58,8 +58,6 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         assert scene.world.state.serials.look_up(created["serial"]).revoked_until
         assert (await admin.get(path))["serial"] == renewed["serial"]
         assert "PRIVATE KEY" in (await Caller(scene, Principal.OTHER_TOKEN).get(path))["private_key"]
-        await admin.send("POST", "/certificates/pkcs12?owner=blog", body | {"password": "secret"}, 403)
-        await admin.send("POST", "/certificates/pkcs12", body | {"password": "secret"}, 403)
         await Caller(scene, Principal.PLAIN_TOKEN).send("DELETE", path, status=403)
 
         assert await admin.list_field("/certificate/metadata", "owner") == ["blog", "shop"]

@@ -46,7 +46,11 @@ RULES_BY_ACTION = {
         "GET /api/v1/certificates/download",
         "GET /api/v1/certificates/deleted",
     ],
-    "Download private keys that the server generated": ["POST /ui/certificate-key", "POST /api/v1/certificates/pkcs12"],
+    "Download private keys that the server generated": [
+        "POST /ui/certificate-key",
+        "POST /api/v1/certificates/key",
+        "POST /api/v1/certificates/pkcs12",
+    ],
     "Request certificates": ["POST /ui/certificate-request", "POST /api/v1/certificate"],
     "Edit and renew certificates, replace a key": [
         "POST /ui/certificate-update",

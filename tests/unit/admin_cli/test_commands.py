@@ -22,6 +22,7 @@ from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder
 from tests.unit.api.audit.helpers import audited
 from tests.unit.domain.discovery.samples import make_certificate, pem
+from tests.unit.web.access.helpers import configure_common
 
 __all__ = ["work_in_empty_folder"]  # fixtures
 
@@ -59,13 +60,14 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             assert "labels" not in await cli.json("certificate update site --clear labels")
             assert "can't change" in await cli.text(f"certificate update {DOMAIN} --domain x.shop.example", expect=2)
         with case("PEM files"):
+            configure_common(cli.scene.world.services, admin_key_downloads=False)
             assert "private key is not included" in await cli.text("certificate download site")
             assert not (tmp_path / "site.key").exists()
             await cli.confirm("certificate download site", SHOP)
             key = load_pem_private_key((tmp_path / "site.key").read_bytes(), None)
             leaf, *_ = x509.load_pem_x509_certificates((tmp_path / "site.crt").read_bytes())
             assert (leaf.public_key() == key.public_key(), is_private("site.key")) == (True, True)
-            assert "token create --owner shop" in await cli.text("certificate download site --part key", expect=3)
+            assert "admin_key_downloads" in await cli.text("certificate download site --part key", expect=3)
         with case("a certificate is never written beside the key of another certificate"):
             await cli.run("certificate download site --yes")
             shutil.copy(tmp_path / "site.key", tmp_path / f"{DOMAIN}.key")
@@ -83,6 +85,29 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             assert "has no private key" in await cli.text(
                 "certificate download c.shop.example --part key", SHOP, expect=1
             )
+
+
+async def test_administrator_downloads_keys(tmp_path, monkeypatch):
+    async with open_cli() as cli, audited(cli.scene):
+        download = f"certificate download {DOMAIN}"
+        assert f"{DOMAIN}.key" in await cli.text(f"{download} --dry-run")
+        await cli.run(download)
+        await cli.run(download, expect=2)  # would overwrite the files
+        assert len(cli.scene.world.audit.recent_entries_for_action("key.download")) == 1
+        key = (tmp_path / f"{DOMAIN}.key").read_bytes()
+        leaf, _ = x509.load_pem_x509_certificates((tmp_path / f"{DOMAIN}.crt").read_bytes())
+        assert leaf.public_key() == load_pem_private_key(key, None).public_key()
+        assert is_private(f"{DOMAIN}.key")
+        assert "PRIVATE" not in (tmp_path / f"{DOMAIN}.crt").read_text()
+        assert await cli.text(f"{download} --part key") == key.decode()
+        await cli.run(f"{download} --part pkcs12 -o iis.pfx", stdin="correct horse\n")
+        assert pkcs12.load_pkcs12((tmp_path / "iis.pfx").read_bytes(), b"correct horse").cert.certificate == leaf
+        with case("a server of an earlier release"):
+            get = ApiClient.get
+            monkeypatch.setattr(
+                ApiClient, "get", lambda self, path, query=None: get(self, path.replace("key-access", "unknown"), query)
+            )
+            assert "token create --owner shop" in await cli.text(f"{download} --yes")
 
 
 async def test_certificates_are_renewed_deleted_and_revoked_by_an_unambiguous_name():

@@ -31,7 +31,7 @@ async def test_every_route_but_logins_and_downloads_refuses_changes():
                 response = await api.client.open(path, method=method, headers=ADMIN)
                 if response.status_code != 409:
                     allowed.add(path.rpartition("/")[2])
-        assert allowed == {"login", "login-owner", "logout", "certificate-key", "pkcs12"}
+        assert allowed == {"login", "login-owner", "logout", "certificate-key", "key", "pkcs12"}
         as_agent = api.token() | {"User-Agent": "acme-manager-client/0.1.0"}
         assert (await api.client.get("/api/v1/certificate/metadata", headers=as_agent)).status_code == 503
         assert "Test copy" in await (await api.client.get("/ui/login")).get_data(as_text=True)

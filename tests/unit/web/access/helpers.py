@@ -7,6 +7,7 @@ from typing import Any
 import attrs
 
 from acme_manager.config.ui import UiConfig
+from acme_manager.services.wiring import Services
 from tests.unit.api.world import Api
 from tests.unit.web.browser import Page
 
@@ -28,3 +29,8 @@ def secret_of(page: Page) -> str:
 async def status_of(api: Api, bearer: str) -> int:
     response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
     return int(response.status_code)
+
+
+def configure_common(services: Services, **changes: Any) -> None:
+    settings = services.settings
+    settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.config.common, **changes)))

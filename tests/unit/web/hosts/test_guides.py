@@ -137,7 +137,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         page = await (await administrator(api)).get(PAGE)
         for client in ("curl", "Python", "Java", "a browser"):
             assert f"Call a service with {client}" in page.id("client-usage").text
-        assert "Create a token for alice" in page.id("download-menu").text
+        assert "admin_key_downloads" in page.id("download-menu").text
         recipes = copied(page)
         assert "curl --cert example.com.fullchain.pem" in recipes
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes

@@ -1,0 +1,102 @@
+"""Key downloads by administrators. The access matrix covers the other principals, and all other responses."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from acme_manager.config.model import ApiKey, CommonConfig
+from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.errors import StorageUnavailable
+from acme_manager.services.certificates.actions import SERVER_CALLER
+from tests.unit.api.audit.helpers import entries, open_audited
+from tests.unit.api.world import ADMIN
+from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.web.access.helpers import configure_common
+from tests.unit.web.browser import administrator
+
+CERTIFICATE = {"issuer": "test", "domain": "example.com"}
+PAGE = "certificate?owner=alice&issuer=test&domain=example.com"
+KEY = "/api/v1/certificates/key?owner=alice"
+BEN = {"X-API-Key": "the key of Ben"}
+
+
+@asynccontextmanager
+async def open_site():
+    async with open_audited() as api:
+        configure_common(
+            api.services,
+            admin_key_downloads=True,
+            api_keys=(ApiKey(hash=hash_secret(BEN["X-API-Key"]), purpose="Ben"),),
+        )
+        yield api, await api.world.certificates.request(ALICE, certificate_params())
+
+
+async def try_every_download(api, owner, certificate):
+    """Return the statuses of the administrator's downloads in the API and the web UI."""
+    browser = await administrator(api)
+    form_token = (await browser.get("certificates")).form("logout").values["form_token"]
+    statuses = set()
+    for kind, body in (("key", certificate), ("pkcs12", certificate | {"password": "secret"})):
+        response = await api.client.post(f"/api/v1/certificates/{kind}?owner={owner}", json=body, headers=ADMIN)
+        page = await browser.post(f"certificate-{kind}", body | {"owner": owner, "form_token": form_token})
+        statuses |= {response.status_code, page.status}
+    return statuses
+
+
+async def test_menu_offers_the_key_or_names_the_setting():
+    async with open_site() as (api, stored):
+        browser = await administrator(api)
+        assert (await browser.submit((await browser.get(PAGE)).form("certificate-key"))).body == stored.private_key
+        configure_common(api.services, admin_key_downloads=CommonConfig().admin_key_downloads)
+        page = await browser.get(PAGE)
+        assert not page.has_form("certificate-key")
+        assert "set common.admin_key_downloads: true in config.yml" in page.id("download-menu").text
+        assert await try_every_download(api, "alice", CERTIFICATE) == {403}
+
+
+async def test_download_has_one_audit_entry_and_is_listed_for_offboarding():
+    async with open_site() as (api, stored):
+        configure_common(api.services, audit_key_reads=False)
+        await api.world.certificates.request(ALICE, certificate_params(domain="other.example"))
+        response = await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+        assert await response.get_data(as_text=True) == stored.private_key
+        (entry,) = await entries(api, "?action=key.download")
+        assert (entry["purpose"], entry["owner"], entry["serial"]) == ("Ben", "alice", stored.certificate.serial)
+        response = await api.client.get("/api/v1/access-review?api_key=Ben", headers=ADMIN)
+        assert (await response.get_json())["downloadable_keys"]["ids"] == [stored.certificate.key]
+
+
+async def test_no_key_is_sent_before_its_audit_entry_is_stored(monkeypatch):
+    async def fail():
+        raise StorageUnavailable("storage accepts no writes")
+
+    async with open_site() as (api, _):
+        await administrator(api)
+        monkeypatch.setattr(api.services.audit.write_ahead, "save", fail)
+        assert await try_every_download(api, "alice", CERTIFICATE) == {503}
+
+
+@pytest.mark.parametrize(("change", "status"), [({"api_keys": ()}, 401), ({"admin_key_downloads": False}, 403)])
+async def test_permission_that_ends_during_a_download_yields_no_key(monkeypatch, change, status):
+    async with open_site() as (api, _):
+
+        async def end_permission():
+            configure_common(api.services, **change)
+
+        monkeypatch.setattr(api.services.audit.write_ahead, "save", end_permission)
+        assert (await api.client.post(KEY, json=CERTIFICATE, headers=BEN)).status_code == status
+
+
+async def test_own_key_stays_on_the_server():
+    own = {"name": "acme.example.com"}
+    async with open_site() as (api, _):
+        await api.world.certificates.request(SERVER_CALLER, certificate_params(domain=own["name"], **own))
+        assert await try_every_download(api, SERVER_OWNER, own) == {403}
+        # With another domain, the certificate would no longer count as the server's, and could be transferred.
+        edit = own | {"issuer": "test", "domain": "other.example", "reuse_key": True}
+        response = await api.client.put(f"/api/v1/certificate?owner={SERVER_OWNER}", json=edit, headers=ADMIN)
+        assert response.status_code == 400
+        assert "acme_server.url" in (await response.get_json())["detail"]
