@@ -9,6 +9,7 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import require_viewer
+from acme_manager.actions.schemas import DisplayStatusResponse, build_display_status
 from acme_manager.actions.search.results import SearchHit, SearchKind
 from acme_manager.actions.search.search import search_everything
 from acme_manager.errors import InvalidRequest
@@ -31,6 +32,7 @@ class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
 
     - `id`: the ID of the certificate, discovered certificate, host or token, or the object of an audit entry.
     - `serial`, `expires_at`, `status_label`: describe the version that matched.
+    - `display_status`: only for the current version of a managed certificate.
     - `hosts`: the first 20 of the `host_count` hosts or locations that hold this version.
     """
 
@@ -39,6 +41,7 @@ class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     detail: str
     status_label: str
+    display_status: DisplayStatusResponse | None
     serial: str
     expires_at: str | None
     hosts: list[str]
@@ -87,4 +90,10 @@ async def search_globally() -> Response:
 
 
 def _build_result(kind: SearchKind, hit: SearchHit) -> SearchResult:
-    return build_struct_from_attributes(SearchResult, hit, kind=kind, status_label=hit.status[1] if hit.status else "")
+    return build_struct_from_attributes(
+        SearchResult,
+        hit,
+        kind=kind,
+        status_label=hit.status[1] if hit.status else "",
+        display_status=build_display_status(hit.display_status) if hit.display_status else None,
+    )

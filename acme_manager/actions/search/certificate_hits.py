@@ -34,6 +34,17 @@ from acme_manager.util.concurrency import CooperativeIterator
 _MAX_LISTED_HOSTS = 20
 
 
+def _build_status_for_json(entry: CatalogueEntry) -> tuple[Severity, str]:
+    """Return the severity and the label that programs compare, whose words must not change."""
+    own = entry.own_status
+    if not entry.health.reasons:
+        return own.severity, own.label
+    label = entry.health.level.label
+    if own.severity is Severity.BAD:  # such as Revoked or Expired
+        label = f"{label}: {own.label}"
+    return entry.health.severity, label
+
+
 async def build_current_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
     """Return a current certificate's result, with the same status as in the certificate list."""
     record = entry.certificate
@@ -41,7 +52,8 @@ async def build_current_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
     return replace(
         await _build_record_hit(viewer, record, record.serial, record.fingerprint),
         expires_at=format_optional_time(record.expires),
-        status=(entry.status.severity, entry.status.text),
+        status=_build_status_for_json(entry),
+        display_status=entry.status,
         deployment_problem=(deployment.severity, deployment.label) if deployment.severity.needs_attention else None,
     )
 

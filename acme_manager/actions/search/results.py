@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.status import Status
 
 
 class SearchKind(enum.StrEnum):
@@ -35,6 +36,7 @@ class SearchHit(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""
     detail: str = ""
     status: tuple[Severity, str] | None = None
+    display_status: Status | None = None  # of a current certificate; people see it instead of `status`
     deployment_problem: tuple[Severity, str] | None = None  # only for JSON
     serial: str = ""
     expires_at: str | None = None

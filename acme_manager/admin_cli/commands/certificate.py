@@ -45,7 +45,7 @@ from acme_manager.admin_cli.output import (
     print_section,
 )
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_status
+from acme_manager.admin_cli.status import format_health, merge_status_columns, merge_status_fields
 from acme_manager.admin_cli.text import (
     format_command,
     format_count,
@@ -68,7 +68,8 @@ _COLUMNS: Columns = {
     "Issuer": _describe_issuer,
     "Key": "key_type",
     "Expires": lambda certificate: format_relative_time(certificate["expires_at"]),
-    "Status": format_status,
+    "Status": lambda certificate: color_by_severity(certificate["status_label"], certificate["severity"]),
+    "Health": format_health,
 }
 
 
@@ -146,7 +147,9 @@ def list_certificates(
     certificates = session.client.get_all("/certificates", query, limit=limit)
     has_names = any(certificate["name"] for certificate in certificates)
     session.print_list(
-        certificates, {**_COLUMNS, "Domain": "domain"} if has_names else _COLUMNS, empty="No certificates."
+        certificates,
+        merge_status_columns({**_COLUMNS, "Domain": "domain"} if has_names else _COLUMNS),
+        empty="No certificates.",
     )
     key_type = filters["key_type"]
     if key_type and session.client.get_all("/discovery", {"key_type": key_type}, limit=1):
@@ -221,8 +224,12 @@ def _print_summary(details: JsonObject) -> None:
         [
             ("ID", format_id(details["id"])),
             ("Names", details["names"]),
-            ("Status", format_status(details)),
-            ("Outage", format_time_with_distance(health.get("outage_at"))),
+            *merge_status_fields(
+                details,
+                ("Health", format_health(details)),
+                ("Outage", format_time_with_distance(health.get("outage_at"))),
+                ("Status", color_by_severity(details["status_label"], details["severity"])),
+            ),
             ("Message", details["message"]),
             ("Fix", details["remedy"]),
             *(

@@ -28,7 +28,7 @@ from acme_manager.admin_cli.output import (
     show_progress,
 )
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_status
+from acme_manager.admin_cli.status import format_health, merge_status_columns, merge_status_fields
 from acme_manager.admin_cli.text import format_count, format_relative_time, format_time_with_distance
 from acme_manager.admin_cli.waiting import poll
 
@@ -40,7 +40,7 @@ _COLUMNS: Columns = {
     "Endpoint": "title",
     "Owner": "owner",
     "Expires": lambda endpoint: format_relative_time(endpoint["expires_at"]),
-    "Status": format_status,
+    "Health": format_health,
 }
 _ADDRESS_COLUMNS: Columns = {
     "Address": "address",
@@ -165,7 +165,7 @@ def list_endpoints(session: Session, /, words: tuple[str, ...], limit: int | Non
     if filters["certificate"]:
         filters["certificate"] = _find_certificate_id(session.client, filters["certificate"], filters["owner"])
     endpoints = session.client.get_all("/endpoints", {**filters, "q": " ".join(words)}, limit=limit)
-    session.print_list(endpoints, _COLUMNS, empty="No endpoints.")
+    session.print_list(endpoints, merge_status_columns(_COLUMNS), empty="No endpoints.")
 
 
 @group.command("show", examples="acme-manager endpoint show shop.example.com:443")
@@ -248,7 +248,7 @@ def _summarize_endpoint(endpoint: JsonObject) -> str:
     health = endpoint["health"]
     explanations = [*(reason["message"] for reason in health["reasons"]), endpoint["error"], *endpoint["skipped_parts"]]
     explanation = next(filter(None, explanations), "")
-    return f"{endpoint['title']}  {format_status(endpoint).value}  {explanation}".rstrip()
+    return f"{endpoint['title']}  {health['label']}  {explanation}".rstrip()
 
 
 def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObject:
@@ -276,7 +276,7 @@ def _print_endpoint(endpoint: JsonObject) -> None:
         [
             ("Endpoint", endpoint["title"]),
             ("Owner", format_owner(endpoint["owner"])),
-            ("Status", format_status(endpoint)),
+            *merge_status_fields(endpoint, ("Health", format_health(endpoint))),
             *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
             ("Error", endpoint["error"]),
             *(("Incomplete", part) for part in endpoint.get("skipped_parts", ())),

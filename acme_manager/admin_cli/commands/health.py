@@ -8,16 +8,16 @@ from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.options import limit_option
 from acme_manager.admin_cli.output import Columns
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_status
+from acme_manager.admin_cli.status import format_health, merge_status_columns
 from acme_manager.admin_cli.text import format_relative_time
 
 _COLUMNS: Columns = {
     "Name": "title",
     "Kind": "kind",
     "Owner": "owner",
-    "Status": format_status,
+    "Health": format_health,
     "Outage": lambda problem: format_relative_time(problem["health"]["outage_at"]),
-    "Details": lambda problem: " ".join(reason["message"] for reason in problem["health"]["reasons"]),
+    "Reasons": lambda problem: " ".join(reason["message"] for reason in problem["health"]["reasons"]),
 }
 
 
@@ -38,4 +38,6 @@ def health(session: Session, level: str | None, limit: int | None) -> None:
     use, run 'acme-manager status'.
     """
     problems = session.client.get_all("/health", {"level": level}, limit=limit)
-    session.print_list(problems, _COLUMNS, empty="No matches." if level else "No known outage or risk.")
+    session.print_list(
+        problems, merge_status_columns(_COLUMNS), empty="No matches." if level else "No known outage or risk."
+    )

@@ -25,7 +25,9 @@ from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.object_names import format_id, format_owner, format_with_owner, split_owner
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
+    Colored,
     Columns,
+    color_by_severity,
     confirm,
     print_fields,
     print_json,
@@ -33,7 +35,7 @@ from acme_manager.admin_cli.output import (
     print_section,
 )
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_status
+from acme_manager.admin_cli.status import merge_status_columns, merge_status_fields
 from acme_manager.admin_cli.text import (
     format_command,
     format_count,
@@ -42,10 +44,16 @@ from acme_manager.admin_cli.text import (
     format_time_with_distance,
 )
 
+
+def _format_state(host: JsonObject) -> Colored:
+    is_disconnected = host.get("disconnected_at") and host["status"] != "offline"  # older servers lack the field
+    return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
+
+
 _COLUMNS: Columns = {
     "Host": "name",
     "Owner": "owner",
-    "Status": format_status,
+    "Status": _format_state,
     "Certificates": lambda host: host.get("deployment_count", len(host["deployments"])),  # older servers: no count
     "Agent": lambda host: f"{host['agent_version']} (outdated)" if host["agent_outdated"] else host["agent_version"],
     "Reported": lambda host: format_relative_time(host["reported_at"]),
@@ -115,7 +123,9 @@ def list_hosts(
         return
     query = {"q": " ".join(words), "owner": owner, "nested_limit": None if session.json else 1}
     hosts = session.client.get_all("/hosts", query, limit=limit)
-    session.print_list(hosts, _COLUMNS, empty="No hosts. To add one, run 'acme-manager host add CERTIFICATE'.")
+    session.print_list(
+        hosts, merge_status_columns(_COLUMNS), empty="No hosts. To add one, run 'acme-manager host add CERTIFICATE'."
+    )
 
 
 @group.command("show", examples="acme-manager host show web-3")
@@ -131,7 +141,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
         [
             ("Host", host["name"]),
             ("Owner", format_owner(host["owner"])),
-            ("Status", format_status(host)),
+            *merge_status_fields(host, ("Status", _format_state(host))),
             ("Fix", host["remedy"]),
             ("Agent", host["agent_version"]),
             ("Reported", format_time_with_distance(host["reported_at"])),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 
 import click
 
@@ -10,8 +11,9 @@ from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.output import Columns, print_items, print_note
+from acme_manager.admin_cli.output import Columns, is_terminal, print_items, print_note
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.status import format_status
 from acme_manager.admin_cli.text import format_time
 
 _MAX_PRINTED_HOSTS = 3
@@ -32,11 +34,17 @@ def _describe_hosts(result: JsonObject) -> str:
     return f"{names} and {others} more" if others > 0 else names
 
 
+def _describe_status(result: JsonObject) -> object:
+    if result.get("display_status") and is_terminal(sys.stdout):
+        return format_status(result)
+    return result["detail"] if result["kind"] == "audit" else result["status_label"]
+
+
 _COLUMNS: Columns = {
     "Kind": "kind",
     "Name": "title",
     "ID": lambda result: format_id(result["id"]),
-    "Status": lambda result: result["detail"] if result["kind"] == "audit" else result["status_label"],
+    "Status": _describe_status,
     "Expires": lambda result: format_time(result["expires_at"]),
     "Hosts": _describe_hosts,
 }

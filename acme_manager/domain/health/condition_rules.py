@@ -204,7 +204,7 @@ def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCon
     return CertificateCondition(
         code=ConditionCode.UNRENEWABLE,
         severity=Severity.BAD if is_due else Severity.WARN,
-        sentence=append_error("The certificate can't be renewed with the current settings.", blocker.reason),
+        sentence=append_error(UNRENEWABLE_SENTENCE, blocker.reason),
         remedy=ConditionRemedy.ISSUER if inputs.has_acme_client and remedy is ConditionRemedy.CHANGE else remedy,
         advice=load_runbook_entries()[runbook_key].advice,
         runbook_key=runbook_key,
@@ -571,6 +571,7 @@ _NEW_KEY_AFTER_EXPOSURE = (
     "If an agent manages the key, choose Replace key. Otherwise, generate a new key on the host, then edit the "
     "certificate, paste the new CSR, and choose to revoke the previous certificate."
 )
+UNRENEWABLE_SENTENCE = "The certificate can't be renewed with the current settings."
 EXPIRED_SENTENCE = "The certificate has expired."
 _RENEW_NOW_ADVICE = "Renew the certificate now, or wait for the next automatic attempt."
 

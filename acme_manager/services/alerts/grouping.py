@@ -14,8 +14,9 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import HOST_CONDITION_CODES, CertificateCondition, ConditionCode
-from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
+from acme_manager.domain.health.condition_rules import UNRENEWABLE_SENTENCE, URGENT_REPLACEMENT_CODES
 from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import parse_go_time
 from acme_manager.services.catalogue.views import CatalogueEntry, IssuanceAttemptEntry
 
@@ -78,7 +79,7 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
         if condition.cause in _ZONE_CAUSES:
             return condition.cause, guess_dns_zone(self.domain)
         names = (self.id.domain, self.about.domain, self.id.name, *split_comma_list(self.about.san))
-        reason = mask_names_and_numbers(condition.error or condition.sentence, names)
+        reason = mask_names_and_numbers(condition.error or _get_identifying_sentence(condition), names)
         return issuer_wide_cause(condition, issuer) or (condition.cause or condition.code, issuer, reason)
 
 
@@ -179,6 +180,12 @@ def issuer_wide_cause(condition: CertificateCondition, issuer: str) -> tuple[str
         if condition.code is ConditionCode.NO_ISSUER or condition.cause in _EXTERNAL_CAUSES
         else ()
     )
+
+
+def _get_identifying_sentence(condition: CertificateCondition) -> str:
+    """Return a condition's sentence in the wording from which all releases derive the alert's ID."""
+    before, summary, reason = condition.sentence.partition(append_error(UNRENEWABLE_SENTENCE, ""))
+    return f"{before}The certificate can't be renewed, because {reason}." if summary else condition.sentence
 
 
 def mask_names_and_numbers(sentence: str, names: Iterable[str]) -> str:

@@ -53,3 +53,9 @@ def start_incident(site: Site) -> None:
     ):
         site.api.services.activity.reports.accept_report("alice", report)
     site.clock.at += timedelta(minutes=70)
+
+
+def start_incident_with_unrenewable_certificates(site: Site) -> None:
+    for domain, days_left in (("a.blocked.test", 50), ("b.blocked.test", 50), ("expired.other.test", -1)):
+        publish_certificate(site, "alice", domain, days_left, dns_challenge="removed")
+    start_incident(site)

@@ -1,7 +1,7 @@
 """An upgrade during an incident repeats no notification, resolves no alert, and ends no silence.
 
-The data file has what the release with storage format 27 stored during `start_incident`: without silences, and with
-each half of its alerts silenced. Never regenerate the file.
+The data files have what the releases with storage formats 27 and 28 stored during an incident: without silences, and
+with each half of the alerts silenced. Never regenerate the files.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.schedule import NotificationState
 from acme_manager.services.notifications.history import SENT_NOTIFICATIONS
-from tests.unit.services.notifications.incident import start_incident
+from tests.unit.services.notifications.incident import start_incident, start_incident_with_unrenewable_certificates
 from tests.unit.services.notifications.site import open_site
 
 
@@ -24,14 +24,20 @@ class StoredIncident(msgspec.Struct):
     silences: list[Silence]
 
 
-DATA_FILE = Path(__file__).parents[3] / "data" / "incident_format_27.json"
-INCIDENTS = msgspec.json.decode(DATA_FILE.read_bytes(), type=list[StoredIncident])
+def load_incidents(data_format: int) -> list[StoredIncident]:
+    path = Path(__file__).parents[3] / "data" / f"incident_format_{data_format}.json"
+    return msgspec.json.decode(path.read_bytes(), type=list[StoredIncident])
 
 
-@pytest.mark.parametrize("stored", INCIDENTS)
-async def test_upgrade_sends_nothing_and_keeps_all_silences(stored, monkeypatch):
+START_BY_FORMAT = {27: start_incident, 28: start_incident_with_unrenewable_certificates}
+
+
+@pytest.mark.parametrize("data_format", START_BY_FORMAT)
+@pytest.mark.parametrize("variant", range(3))
+async def test_upgrade_sends_nothing_and_keeps_all_silences(data_format, variant, monkeypatch):
+    stored = load_incidents(data_format)[variant]
     async with open_site(monkeypatch) as site:
-        start_incident(site)
+        START_BY_FORMAT[data_format](site)
         await site.api.world.base.collections.open(SENT_NOTIFICATIONS).edit("", lambda _: stored.history)
         for silence in stored.silences:
             await site.api.services.silencer.store.save(silence)
@@ -42,10 +48,13 @@ async def test_upgrade_sends_nothing_and_keeps_all_silences(stored, monkeypatch)
         assert len(await site.call("GET", "silences")) == len(stored.silences)
 
 
-async def test_problems_have_the_digests_and_levels_of_the_earlier_release(monkeypatch):
-    silences = [silence for stored in INCIDENTS for silence in stored.silences]
+@pytest.mark.parametrize("data_format", START_BY_FORMAT)
+async def test_ids_digests_and_levels_are_those_of_the_earlier_release(data_format, monkeypatch):
+    silences = [silence for stored in load_incidents(data_format) for silence in stored.silences]
+    earlier_ids = {silence.alert_id for silence in silences}
     async with open_site(monkeypatch) as site:
-        start_incident(site)
+        START_BY_FORMAT[data_format](site)
+        assert [alert["title"] for alert in await site.call("GET", "alerts") if alert["id"] not in earlier_ids] == []
         problems = await site.api.services.alerts.collector.list_all_problems()
     levels = {subject.digest: subject.level for subject in problems.iter_silence_subjects(problems.problems)}
     assert levels == {digest: level for silence in silences for digest, level in silence.levels.items()}

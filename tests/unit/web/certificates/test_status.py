@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
 
 from msgspec.structs import replace
@@ -90,11 +91,17 @@ async def test_pages_name_the_blocking_credentials_only_to_viewers_of_their_aler
             assert "DNS credentials shop" not in document, address
 
 
-async def test_interfaces_show_one_status_and_the_cause_with_its_consequence(tmp_path):
+async def test_interfaces_show_one_status_and_the_cause_with_its_consequence(tmp_path, monkeypatch):
     async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
         await break_dns_credentials(scene)
         fail_renewal(scene)
         cli = Cli(scene, server.url)
+        assert re.search(r"STATUS +HEALTH\n.*Renewal failed +At risk", await cli.text("certificate list"), re.DOTALL)
+        assert re.search(r"Health: +At risk\n", await cli.text(f"certificate show {DOMAIN}"))
+        assert re.search(r"HEALTH +OUTAGE +REASONS", await cli.text("health"))
+        assert (await Caller(scene).get(f"/search?q={DOMAIN}"))["results"][0]["status_label"] == "At risk"
+        for module in ("status", "commands.search"):
+            monkeypatch.setattr(f"acme_manager.admin_cli.{module}.is_terminal", lambda _stream: True)
         for command in ("certificate list", f"certificate show {DOMAIN}", "health", f"search {DOMAIN}"):
             assert "At risk: Renewal failed" in await cli.text(command)
         for address in (PAGE, "certificates", "health"):
