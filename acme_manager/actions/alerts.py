@@ -14,20 +14,16 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert, AlertCount
-from acme_manager.domain.alerts.explanation import get_failing_issuer, is_caused_by_issuer
+from acme_manager.domain.alerts.explanation import get_failing_issuer
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.health.condition import (
-    CertificateCondition,
-    ConditionCode,
-    ConditionRemedy,
-)
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
+from acme_manager.domain.problems.problem import FixStep
 from acme_manager.domain.problems.visibility import Reader
 from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.http_server.requests.request import current_services
@@ -49,8 +45,6 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_ALERTS_FOR_FRESH_COUNT = 20
-_RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
-_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
 
 
 class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,8 +98,9 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     if not viewer.sees_all:  # the names may be other owners' domains
         budgets = {name: budget.without_names() for name, budget in budgets.items()}
     collector = app_services.alerts.collector
-    problems, health, forecast = await collector.assess(viewer.read_access, overview, is_public=viewer.public)
-    alerts = limit_host_alerts(await problems.build_alerts(build_reader(viewer)))
+    reader = build_reader(viewer)
+    problems, health, forecast = await collector.assess(reader, overview)
+    alerts = limit_host_alerts(await problems.build_alerts(reader))
     return VisibleAlerts(alerts=alerts, problems=problems, forecast=forecast, health=health, budgets=budgets)
 
 
@@ -161,7 +156,6 @@ def build_reader(viewer: Viewer) -> Reader:
     """Return a viewer as the reader of alerts."""
     own_token_id = viewer.token.id if viewer.token else ""
     return Reader(
-        owner_filter=None if viewer.sees_all else viewer.can_see_owner,
         access=viewer.read_access,
         is_admin=viewer.admin,
         is_public=viewer.public,
@@ -191,7 +185,8 @@ async def find_outage_cause(viewer: Viewer, visible: VisibleAlerts, outage: Pred
         for part in (alert, *alert.consequences[:MAX_LISTED_CONSEQUENCES])
         if not is_about_certificates(part)
     )
-    return await explain_outage(current_services().alerts.collector, outage, summaries, is_admin=viewer.admin)
+    services = current_services().alerts
+    return await explain_outage(services.collector, services.obstacles, outage, summaries, build_reader(viewer))
 
 
 def compute_overall_severity(visible: VisibleAlerts) -> Severity:
@@ -274,7 +269,7 @@ async def find_issuer_to_leave(viewer: Viewer, alert: ActiveAlert) -> str:
     group = get_certificate_group(alert.roots)
     if group is None:
         issuer = get_failing_issuer(alert.summary)
-    elif group.certificate_cases and needs_another_issuer(group.condition, group.issuer):
+    elif group.certificate_cases and FixStep.CHANGE_ISSUER in alert.roots[0].fix.steps:
         issuer = group.issuer
     else:
         return ""
@@ -290,22 +285,6 @@ async def _has_certificates(issuer: str) -> bool:
     return bool(page.facets.issuers.get(issuer))
 
 
-def needs_another_issuer(condition: CertificateCondition, issuer: str) -> bool:
-    """Return True if a renewal can't work, because the certificate's issuer is down, unsuitable or missing."""
-    finding = current_services().alerts.context.issuer_findings.all().get(issuer)
-    is_down = finding is not None and not finding.ok
-    needs_order = is_caused_by_issuer(condition) or condition.remedy is ConditionRemedy.RENEW
-    is_unsuitable = condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.ISSUER
-    return condition.code is ConditionCode.NO_ISSUER or is_unsuitable or (is_down and needs_order)
-
-
 def can_move_from_issuer(viewer: Viewer, issuer: str) -> bool:
     """Return True if the viewer may move certificates, and there is another issuer."""
     return viewer.admin and any(name != issuer for name in current_services().settings.issuers)
-
-
-def can_be_fixed_by_renewal(case: CertificateProblem) -> bool:
-    """Return True if renewing the certificate now may solve its problem."""
-    condition = case.condition
-    is_retryable = condition.remedy in _RETRYABLE_REMEDIES and condition.code not in _NOT_RETRYABLE_CODES
-    return case.has_certificate and is_retryable and not condition.under_way

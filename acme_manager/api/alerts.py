@@ -11,7 +11,6 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.alerts import (
-    can_be_fixed_by_renewal,
     collect_all_visible_alerts,
     compute_alert_id,
     dismiss_failed_requests,
@@ -41,6 +40,7 @@ from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
+from acme_manager.domain.problems.problem import FixStep
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import Conflict
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -290,7 +290,7 @@ def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificatePr
     path = f"{routes.url_prefix}/{compute_alert_id(alert)}"
     has_active_cause = alert.foreign_cause is not None or not is_about_certificates(alert)  # an order would fail again
     if not has_active_cause and viewer.can_change_certificate(Scope.UPDATE, first.id):
-        if group.count == 1 and can_be_fixed_by_renewal(first):
+        if group.count == 1 and FixStep.RENEW in alert.roots[0].fix.steps:
             yield _build_certificate_action("renew", "Renew now", first.id)
         elif any(map(can_retry, group.cases)):
             yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)

@@ -9,6 +9,7 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import collect_visible_alerts, find_outage_cause
+from acme_manager.actions.health import report_visible_health
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, describe_route
@@ -55,7 +56,7 @@ async def read_forecast() -> Response:
     collector = current_services().alerts.collector
     caller = require_token_or_api_key()
     viewer = Viewer.from_token(caller) if caller else Viewer.from_api_key(require_api_key())
-    forecast = await build_forecast(collector, await collector.report_health(viewer.read_access))
+    forecast = await build_forecast(collector, await report_visible_health(viewer))
     body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:

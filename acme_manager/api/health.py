@@ -9,19 +9,19 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import require_viewer
-from acme_manager.actions.health import list_visible_problems
+from acme_manager.actions.health import list_visible_problems, make_health_adapter
 from acme_manager.actions.schemas import (
     DisplayStatusResponse,
     HealthResponse,
     build_display_status,
     build_health_response,
 )
-from acme_manager.domain.health.health import PROBLEM_LEVELS, SubjectKind
+from acme_manager.domain.health.health import PROBLEM_LEVELS, HealthProblem, SubjectKind
 from acme_manager.domain.health.status import describe_health
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import describe_choices, parse_query
 from acme_manager.http_server.responses.paging import PageQuery, Pager
-from acme_manager.services.alerts.health_report import ProblemRow, describe_problem
+from acme_manager.services.alerts.health_report import describe_problem
 
 routes = Blueprint("health", __name__, url_prefix="/api/v1/health")
 
@@ -61,11 +61,12 @@ async def list_health_problems() -> Response:
     query = parse_query(HealthQuery)
     pager = Pager()
     page = await pager.select_from_sorted(partial(list_visible_problems, viewer, query.level, query.kind))
-    return pager.build_response(page, (_build_response(row, is_admin=viewer.admin) for row in page.rows))
+    adapt_health = make_health_adapter(viewer)
+    problems = (describe_problem(row, adapt_health) for row in page.rows)
+    return pager.build_response(page, (_build_response(problem, is_admin=viewer.admin) for problem in problems))
 
 
-def _build_response(row: ProblemRow, *, is_admin: bool) -> HealthProblemResponse:
-    problem = describe_problem(row)
+def _build_response(problem: HealthProblem, *, is_admin: bool) -> HealthProblemResponse:
     return HealthProblemResponse(
         kind=problem.kind,
         id=problem.id,

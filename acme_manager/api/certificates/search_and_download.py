@@ -24,6 +24,7 @@ from acme_manager.actions.certificates.private_keys import (
     require_private_key_access,
 )
 from acme_manager.actions.certificates.table import make_certificates_csv
+from acme_manager.actions.health import make_health_adapter
 from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
@@ -53,7 +54,7 @@ from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.certificates.labels import parse_label_filter
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.health.health import Health, HealthLevel
 from acme_manager.domain.health.reasons import parse_reason_filter
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.request_bodies import RenewParams
@@ -305,7 +306,9 @@ async def search_certificates() -> Response:
     page = await select(viewer.read_access, _build_catalogue_query(query, pager.request), pager)
     if query.format == "csv":
         return await make_certificates_csv(page.rows)
-    return pager.build_response(page, (_build_certificate_summary(row, is_admin=viewer.admin) for row in page.rows))
+    adapt_health = make_health_adapter(viewer)
+    summaries = (_build_certificate_summary(row, adapt_health(row.health), is_admin=viewer.admin) for row in page.rows)
+    return pager.build_response(page, summaries)
 
 
 @routes.get("/details")
@@ -337,7 +340,7 @@ async def show_certificate_details() -> Response:
     ]
     details = build_struct_from_attributes(
         CertificateDetails,
-        _build_certificate_summary(entry, is_admin=viewer.admin),
+        _build_certificate_summary(entry, make_health_adapter(viewer)(entry.health), is_admin=viewer.admin),
         settings=certificate,
         renewal=app_services.renewal.plans.describe_renewal(certificate),
         deployments=[
@@ -528,14 +531,14 @@ def _parse_expiry_range(after: str, before: str) -> tuple[float, float] | None:
     return first, last
 
 
-def _build_certificate_summary(entry: CatalogueEntry, *, is_admin: bool) -> CertificateSummary:
+def _build_certificate_summary(entry: CatalogueEntry, health: Health, *, is_admin: bool) -> CertificateSummary:
     certificate = entry.certificate
     condition = entry.condition
     names = split_comma_list(f"{certificate.domain},{certificate.san}")
     return CertificateSummary(
         **msgspec.structs.asdict(build_certificate_reference(certificate)),
         names=list(dict.fromkeys(names)),
-        health=build_health_response(entry.health, is_admin=is_admin),
+        health=build_health_response(health, is_admin=is_admin),
         display_status=build_display_status(entry.status),
         status=condition.code,
         status_label=get_condition_label(condition.code),

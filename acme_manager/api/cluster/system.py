@@ -10,7 +10,7 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.errors import InvalidRequest, StillStarting
 from acme_manager.http_server.openapi import Text, describe_route
 from acme_manager.http_server.requests.query import parse_query
@@ -150,7 +150,7 @@ async def _collect_health_series() -> list[tuple[MetricFamily, Series]]:
     try:
         if current_services().catalogue.certificates.is_rebuilding():  # waiting could time out the whole scrape
             return []
-        health = await collector.report_health(ALL_CERTIFICATES)
+        health = await collector.report_health(Reader())
         if not health.is_complete:
             return []
         return build_health_series(health.totals, await build_forecast(collector, health))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -16,15 +17,29 @@ from acme_manager.domain.problems.visibility import Reader, Subject
 ALREADY_BROKEN = -math.inf
 
 
+class FixStep(enum.Enum):
+    """An action on a certificate or a failed request. Each interface offers the steps that its viewer may take."""
+
+    CHANGE_ISSUER = enum.auto()
+    EDIT_REQUEST = enum.auto()
+    REQUEST_AGAIN = enum.auto()
+    DISMISS = enum.auto()
+    REPEAT = enum.auto()  # the action that has failed
+    EDIT = enum.auto()
+    RENEW = enum.auto()
+
+
 class Fix(msgspec.Struct, frozen=True):
     """The page on which a problem is fixed, relative to `/ui/`, and the label of the button that leads there.
 
     With `read_only_page`, a viewer who may not fix the problem gets a link to that page instead of the button.
+    `steps` precede the page, the most promising step first.
     """
 
     page: str = ""
     action: str = ""
     read_only_page: str = ""
+    steps: tuple[FixStep, ...] = ()
 
 
 class Blockage(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,7 +9,7 @@ import attrs
 import msgspec
 
 from acme_manager.domain.access.approval import ApprovalParticipant, ApprovalRequest
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner, ServedName
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.refs import ObjectKind, Ref
 
@@ -32,13 +32,16 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
     - `ref`: None for the installation as a whole. The owner in `ref` sees the problem, and may silence it.
     - `shared_with`: further owners who see the problem.
     - `resource`: what the restrictions of a viewer's token are compared with. A restricted token can't see a
-      certificate without this field.
+      certificate without this field. For a summary of several certificates, such as a host's status, this is the
+      filter that has selected the certificates: a token with other restrictions can't see the summary.
     """
 
     ref: Ref | None = None
     visibility: Visibility = Visibility.ADMINISTRATORS
     shared_with: tuple[str, ...] = ()
-    resource: Certificate | ApprovalRequest | None = None
+    resource: Certificate | ApprovalRequest | CertificateAccessFilter | tuple[Certificate | ServedName, ...] | None = (
+        None
+    )
 
     @property
     def owner(self) -> str:
@@ -57,11 +60,17 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
         return (self.owner, *self.shared_with) if self.owner else self.shared_with
 
 
+def _build_owner_filter(access: CertificateAccessFilter) -> OwnerFilter | None:
+    if access.owner is None:
+        return None
+    return lambda owner: access.covers(Owner(owner))
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Reader:
     """A viewer, or a receiver of notifications. The default is an administrator who views everything.
 
-    - `owner_filter`: None selects all owners.
+    - `owner_filter`: None selects all owners. By default, the owners of `access`.
     - `access`: the certificates that a viewer may see. A receiver sees all certificates of its owners.
     - `is_admin`: the reader may change the installation, which an auditor may not.
     - `is_public`: an anonymous viewer.
@@ -70,8 +79,8 @@ class Reader:
     - `participant`: the part in approvals of a viewer who is logged in.
     """
 
-    owner_filter: OwnerFilter | None = None
     access: CertificateAccessFilter = ALL_CERTIFICATES
+    owner_filter: OwnerFilter | None = attrs.Factory(lambda reader: _build_owner_filter(reader.access), takes_self=True)
     is_receiver: bool = False
     is_admin: bool = True
     is_public: bool = False
@@ -79,17 +88,14 @@ class Reader:
     only_token_id: str | None = None
     participant: ApprovalParticipant | None = None
 
-    @classmethod
-    def for_scope(cls, scope: CertificateAccessFilter, *, is_public: bool = False) -> Reader:
-        """Return a viewer of whom only the visible certificates are known."""
-        if scope.owner is None:
-            return cls(access=scope, is_admin=not is_public, is_public=is_public)
-        return cls(owner_filter=scope.owner.__eq__, access=scope, is_admin=False, is_public=is_public)
-
     @property
     def sees_all(self) -> bool:
         """Whether the reader sees all owners."""
         return self.owner_filter is None
+
+
+ANY_OWNER = Reader(owner_filter=lambda _owner: False, is_admin=False)
+"""Sees only what every owner sees. Texts that all readers share are written for this reader."""
 
 
 def can_see(reader: Reader, subject: Subject) -> bool:
@@ -117,4 +123,7 @@ def _passes_restrictions(reader: Reader, subject: Subject) -> bool:
         return True
     if subject.resource is None:
         return not subject.is_certificate
-    return reader.access.covers(subject.resource)
+    if isinstance(subject.resource, CertificateAccessFilter):
+        return subject.resource == reader.access
+    resources = subject.resource if isinstance(subject.resource, tuple) else (subject.resource,)
+    return all(map(reader.access.covers, resources))

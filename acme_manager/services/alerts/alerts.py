@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import attrs
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.health.health import HealthTotals
 from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import OwnerFilter
+from acme_manager.domain.problems.visibility import OwnerFilter, Reader
 from acme_manager.services.alerts.blocked_renewals import add_blocked_renewals
 from acme_manager.services.alerts.forecasts import build_forecast
 from acme_manager.services.alerts.grouping import iter_cases
@@ -39,38 +39,34 @@ class AlertCollector(ProblemSources):
 
     async def list_blocking_problems(self) -> Sequence[Problem]:
         """Return the problems that stop renewals."""
-        state = NodeState(sources=self, scope=ALL_CERTIFICATES, now=self.deps.clock.now())
+        state = NodeState(sources=self, reader=Reader(), now=self.deps.clock.now())
         found = await run_rules(state, lambda rule: rule.effect is Effect.BLOCKS_RENEWALS)
         return [problem for problem in chain(*found.values()) if problem.blocks]
 
-    async def report_health(self, scope: CertificateAccessFilter, *, is_public: bool = False) -> HealthReport:
-        """Return the health of a scope, without running the rules that have no effect on health."""
-        state = NodeState(sources=self, scope=scope, now=self.deps.clock.now())
-        _, health = await _run_health_rules(state, is_public=is_public)
+    async def report_health(self, reader: Reader) -> HealthReport:
+        """Return the health that a reader sees, without running the rules that have no effect on health."""
+        state = NodeState(sources=self, reader=reader, now=self.deps.clock.now())
+        _, health = await _run_health_rules(state)
         return health
 
-    async def assess(
-        self, scope: CertificateAccessFilter, overview: DashboardOverview, *, is_public: bool = False
-    ) -> Assessment:
+    async def assess(self, reader: Reader, overview: DashboardOverview) -> Assessment:
         """Return the problems of a viewer's scope. `overview` covers the same scope."""
-        return await _assess(NodeState(sources=self, scope=scope, now=overview.at), overview, is_public=is_public)
+        return await _assess(NodeState(sources=self, reader=reader, now=overview.at), overview)
 
     async def list_all_problems(self, has_receiver: OwnerFilter = lambda _owner: True) -> ProblemList:
         """Return the list that all receivers share."""
         overview = await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=MAX_PROBLEMS)
-        state = NodeState(
-            sources=self, scope=ALL_CERTIFICATES, now=overview.at, is_shared=True, has_receiver=has_receiver
-        )
-        return (await _assess(state, overview, is_public=False)).problems
+        state = NodeState(sources=self, reader=Reader(is_receiver=True), now=overview.at, has_receiver=has_receiver)
+        return (await _assess(state, overview)).problems
 
 
-async def _run_health_rules(state: NodeState, *, is_public: bool) -> tuple[ProblemsByRule, HealthReport]:
+async def _run_health_rules(state: NodeState) -> tuple[ProblemsByRule, HealthReport]:
     found = await run_rules(state, lambda rule: rule.effect is not None)
-    return found, await build_health_report(state, chain(*found.values()), is_public=is_public)
+    return found, await build_health_report(state, chain(*found.values()))
 
 
-async def _assess(state: NodeState, overview: DashboardOverview, *, is_public: bool) -> Assessment:
-    found, health = await _run_health_rules(state, is_public=is_public)
+async def _assess(state: NodeState, overview: DashboardOverview) -> Assessment:
+    found, health = await _run_health_rules(state)
     cases = [case async for case in CooperativeIterator(iter_cases(overview.problems, overview.requests))]
     state = attrs.evolve(state, cases=cases, forecast=await build_forecast(state.sources, health))
     remaining = await run_rules(state, lambda rule: rule not in found)

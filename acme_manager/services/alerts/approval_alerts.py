@@ -35,24 +35,26 @@ async def find_approval_requests(state: NodeState) -> Iterable[Problem]:
     problems = []
     async for request in CooperativeIterator(await approvals.list_all_requests()):
         if request.status is ApprovalStatus.PENDING:
-            if state.scope.owner in {None, *request.outstanding_teams}:
-                problems.append(_build_pending_problem(approvals, request))
+            subject = Subject(shared_with=tuple(request.outstanding_teams), resource=request)
+            if state.is_wanted(subject):
+                problems.append(_build_pending_problem(approvals, request, subject))
             continue
         until = from_unix_milliseconds(request.changed_at) + _OUTCOME_ALERT_DURATION
-        if state.now >= until or not (state.is_shared or state.scope.owner == request.owner):
+        subject = Subject(visibility=Visibility.OWNERS_ONLY, shared_with=(request.owner,), resource=request)
+        if state.now >= until or not state.is_wanted(subject):
             continue
         may_proceed = request.status in {ApprovalStatus.APPROVED, ApprovalStatus.NOT_REQUIRED}
         if may_proceed and request.name in get_held_names(request.owner, request.issuer):
             continue
-        problems.append(_build_outcome_problem(request, until))
+        problems.append(_build_outcome_problem(request, subject, until))
     return problems
 
 
-def _build_outcome_problem(request: ApprovalRequest, until: datetime) -> Problem:
+def _build_outcome_problem(request: ApprovalRequest, subject: Subject, until: datetime) -> Problem:
     return Problem(
         key=f"answer {_build_alert_key(request)}",
         code="approval decided",
-        subject=Subject(visibility=Visibility.OWNERS_ONLY, shared_with=(request.owner,), resource=request),
+        subject=subject,
         title=_format_outcome_title(request),
         detail=f"Reason: {request.reason}" if request.reason else "",
         until=until,
@@ -60,14 +62,14 @@ def _build_outcome_problem(request: ApprovalRequest, until: datetime) -> Problem
     )
 
 
-def _build_pending_problem(approvals: Approvals, request: ApprovalRequest) -> Problem:
+def _build_pending_problem(approvals: Approvals, request: ApprovalRequest, subject: Subject) -> Problem:
     detail = f"Requested by {approvals.describe_requester(request)}. Issuer: {request.issuer or 'all issuers'}."
     if request.purpose:
         detail += f" Purpose: {request.purpose.rstrip('.')}."
     return Problem(
         key=f"question {_build_alert_key(request)}",
         code="approval pending",
-        subject=Subject(shared_with=tuple(request.outstanding_teams), resource=request),
+        subject=subject,
         title=f"{request.owner} requests approval for {request.name}",
         detail=f"{detail} Needs the approval of: {format_truncated_name_list(request.outstanding_teams)}.",
         since=from_unix_milliseconds(request.requested_at),

@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.titles import build_page_url, format_certi
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
+from acme_manager.domain.problems.visibility import ANY_OWNER, Reader, Subject, Visibility, can_see
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.problem_list import ProblemList
@@ -34,7 +34,7 @@ async def add_blocked_renewals(found: ProblemList, unhealthy_rows: Sequence[Cata
         if isinstance(problem.facts, CertificateProblem):
             if problem.needs_person and problem.caused_by:
                 notified_owners[found.get_root(problem).key].add(problem.subject.owner)
-        elif not problem.subject.owners and found.get_root(problem).subject.visibility is not Visibility.EVERYONE:
+        elif not problem.subject.owners and not can_see(ANY_OWNER, found.get_root(problem).subject):
             blockers[problem.key.removeprefix(FORECAST_ALERT_PREFIX)] = problem
     certificates = defaultdict[tuple[str, str], list[Certificate]](list)  # by owner and blocker
     outage_times = dict[tuple[str, str], datetime]()

@@ -14,10 +14,11 @@ from acme_manager.domain.health.condition import CertificateCondition, Condition
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.orders.causes import FailureRecovery
-from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.services.alerts.certificate_fix import choose_certificate_fix, list_unavailable_issuers
 from acme_manager.services.alerts.compatibility import (
     build_certificate_notification_key,
     build_reminder_key,
@@ -39,7 +40,8 @@ _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD
 async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     """Return a problem for each certificate and each failed request. The rule for hosts reports deployments."""
     cases = CooperativeIterator(state.cases)
-    return [_build_problem(case, state.forecast) async for case in cases]
+    unavailable = list_unavailable_issuers(state.sources.context)
+    return [_build_problem(case, choose_certificate_fix(case, unavailable), state.forecast) async for case in cases]
 
 
 def get_certificate_group(problems: Iterable[Problem]) -> CertificateProblemGroup | None:
@@ -52,7 +54,7 @@ def _list_cases(problems: Iterable[Problem]) -> Sequence[CertificateProblem]:
     return [problem.facts for problem in problems if isinstance(problem.facts, CertificateProblem)]
 
 
-def _build_problem(case: CertificateProblem, forecast: OutageForecast) -> Problem:
+def _build_problem(case: CertificateProblem, fix: Fix, forecast: OutageForecast) -> Problem:
     key, *lesser_keys = list_certificate_problem_keys(case)
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=case.id.key, owner=case.id.owner)
     return Problem(
@@ -63,6 +65,7 @@ def _build_problem(case: CertificateProblem, forecast: OutageForecast) -> Proble
         outage_at=forecast.find_first_outage_time((), [ref.name]),
         escalated_at=_find_escalation_time(case, forecast.at),
         group="\0".join(("certificates", *case.cause)),
+        fix=fix,
         facts=case,
         describe=_describe,
         needs_person=case.has_certificate and _needs_person(case.condition),

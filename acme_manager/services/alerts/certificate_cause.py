@@ -8,6 +8,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
 from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.services.alerts.grouping import CertificateProblem, iter_cases
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.problem_list import ProblemList
@@ -20,7 +21,8 @@ async def find_renewal_cause(sources: ProblemSources, entry: CatalogueEntry, now
     if not entry.health.reasons:
         return None
     cases = list(iter_cases([entry])) if entry.condition.severity.needs_attention else []
-    state = NodeState(sources=sources, scope=CertificateAccessFilter(entry.certificate.owner), now=now, cases=cases)
+    owner = Reader(access=CertificateAccessFilter(entry.certificate.owner), is_admin=False)
+    state = NodeState(sources=sources, reader=owner, now=now, cases=cases)
     by_rule = await run_rules(state, lambda rule: not rule.is_large)
     found = ProblemList(await link_problems(by_rule, state), now)
     reason = select_main_reason(entry.health)

@@ -38,8 +38,8 @@ _KEYS_AND_TITLES = {
 
 async def find_discovered_certificates(state: NodeState) -> Iterable[Problem]:
     """Return the new and the expiring certificates. Each owner has own problems, with only the places that it sees."""
-    scopes = [state.scope]
-    if state.is_shared:
+    scopes = [state.reader.access]
+    if state.reader.is_receiver:
         scopes += map(CertificateAccessFilter, filter(state.has_receiver, await _list_possible_owners(state)))
     discovery = state.sources.discovery
     problems = list[Problem]()
@@ -48,14 +48,14 @@ async def find_discovered_certificates(state: NodeState) -> Iterable[Problem]:
         if new and scope.is_restricted:
             new = await discovery.filter_by_access(scope, new)
         expiring = await state.sources.discovered_expiry.find_expiring(scope)
-        problems += _build_problems(scope.owner, new, expiring, state.now)
+        problems += _build_problems(scope, new, expiring, state.now)
     return problems
 
 
 async def _list_possible_owners(state: NodeState) -> Sequence[str]:
     """Return the owners that may see a discovered certificate: by name, as reporter or by assignment."""
     owners = set(state.sources.discovery.list_owners_with_new_certificates())
-    entries, _ = await state.sources.discovered_expiry.find_expiring(state.scope)
+    entries, _ = await state.sources.discovered_expiry.find_expiring(state.reader.access)
     if entries:
         owners.update(state.sources.deps.state.certificates.owners(), state.sources.deps.state.teams.keys())
     async for entry in CooperativeIterator(entries):
@@ -64,10 +64,12 @@ async def _list_possible_owners(state: NodeState) -> Sequence[str]:
 
 
 def _build_problems(
-    owner: str | None, new: Sequence[DiscoveryEntry], expiring: ExpiringCertificates, now: datetime
+    scope: CertificateAccessFilter, new: Sequence[DiscoveryEntry], expiring: ExpiringCertificates, now: datetime
 ) -> Iterator[Problem]:
     """Yield at most three problems: for new certificates, for those at risk, and for those that cause an outage."""
-    subject = Subject() if owner is None else Subject(visibility=Visibility.OWNERS_ONLY, shared_with=(owner,))
+    subject = Subject()
+    if scope.owner is not None:
+        subject = Subject(visibility=Visibility.OWNERS_ONLY, shared_with=(scope.owner,), resource=scope)
     build_problem = partial(Problem, code="discovered", subject=subject, describe=_describe)
     today = now.replace(hour=0, minute=0, second=0, microsecond=0)
     if new:

@@ -18,11 +18,18 @@ from acme_manager.util.concurrency import CooperativeIterator
 
 async def find_endpoint_problems(state: NodeState) -> Sequence[Problem]:
     """Return each problem of each endpoint. An owner's endpoints with one kind of problem share an alert."""
-    statuses = CooperativeIterator(await state.sources.endpoints.list_problem_statuses(state.scope))
-    return [problem async for status in statuses for problem in _iter_problems(status, state.now)]
+    registry = state.sources.endpoints
+    problems = list[Problem]()
+    async for status in CooperativeIterator(registry.iter_problem_statuses()):
+        endpoint = status.endpoint
+        ref = Ref(kind=ObjectKind.ENDPOINT, name=endpoint.key, owner=endpoint.owner)
+        subject = Subject(ref=ref, resource=registry.list_resources(endpoint))
+        if state.is_wanted(subject):
+            problems += _iter_problems(status, subject, state.now)
+    return problems
 
 
-def _iter_problems(status: EndpointStatus, now: datetime) -> Iterator[Problem]:
+def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> Iterator[Problem]:
     """Yield an endpoint's problems, without their start: a restart resets the start, which must not end a silence."""
     endpoint = status.endpoint
     affected = HealthProblem(
@@ -42,7 +49,7 @@ def _iter_problems(status: EndpointStatus, now: datetime) -> Iterator[Problem]:
         yield Problem(
             key=f"{group} {endpoint.key}",
             code=code,
-            subject=Subject(ref=Ref(kind=ObjectKind.ENDPOINT, name=endpoint.key, owner=endpoint.owner)),
+            subject=subject,
             severity=health.severity,
             outage_at=outage_at,
             affects=(affected,),

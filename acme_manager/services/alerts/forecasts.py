@@ -14,16 +14,16 @@ from acme_manager.domain.alerts.forecast import (
     OutageForecast,
     PredictedOutage,
 )
-from acme_manager.domain.alerts.runbook import render_advice
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
 from acme_manager.domain.health.health import Health, HealthProblem, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.services.alerts.crl_expiry import explain_crl_outage
 from acme_manager.services.alerts.health_report import HealthReport
 from acme_manager.services.alerts.node_state import ProblemSources
-from acme_manager.services.alerts.obstacles import describe_obstacle
+from acme_manager.services.alerts.obstacles import RenewalObstacleTracker
 from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX, parse_host_alert_owner
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -43,7 +43,11 @@ async def build_forecast(sources: ProblemSources, health: HealthReport) -> Outag
 
 
 async def explain_outage(
-    sources: ProblemSources, outage: PredictedOutage, active_alerts: Iterable[Alert], *, is_admin: bool
+    sources: ProblemSources,
+    obstacles: RenewalObstacleTracker,
+    outage: PredictedOutage,
+    active_alerts: Iterable[Alert],
+    reader: Reader,
 ) -> Alert:
     """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
     if outage.crl_issuer:
@@ -60,15 +64,13 @@ async def explain_outage(
         page = build_host_page_url(parse_host_alert_owner(key), outage.host)
         return Alert(key=key, severity=Severity.WARN, title=title, page=page)
     if reason.code == ReasonCode.RENEWAL_BLOCKED:
-        obstacle = describe_obstacle(key)
-        advice = render_advice(obstacle.runbook_key, is_admin=is_admin, specific_advice=obstacle.detail)
-        return replace(obstacle, detail=advice)
+        return obstacles.describe_cause(key, reader)
     severity = rate_outage(datetime.fromtimestamp(outage.at, UTC), sources.deps.clock.now())
     alert = Alert(
         key=key or outage.certificate,
         severity=severity,
         title=reason.message,
-        detail=reason.render_advice(is_admin=is_admin),
+        detail=reason.render_advice(is_admin=reader.is_admin),
     )
     if outage.unmanaged is not None:
         return alert
@@ -79,7 +81,7 @@ async def explain_outage(
             alert,
             severity=condition.severity,
             title=condition.sentence,
-            detail=condition.render_advice(is_admin=is_admin),
+            detail=condition.render_advice(is_admin=reader.is_admin),
         )
     return replace(alert, page=build_certificate_page_url(certificate_id))
 

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import attrs
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
-from acme_manager.domain.health.health import PROBLEM_LEVELS, HealthLevel, HealthProblem, HealthTotals, SubjectKind
+from acme_manager.domain.health.health import (
+    PROBLEM_LEVELS,
+    Health,
+    HealthLevel,
+    HealthProblem,
+    HealthTotals,
+    SubjectKind,
+)
 from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import Reader, can_see
+from acme_manager.domain.problems.visibility import can_see
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.rule import FAILED_RULE_CODE
 from acme_manager.services.catalogue.host_index import HostIndex
@@ -47,10 +54,10 @@ class HealthReport:
         return await sort_with_keys(rows, _get_sort_key)
 
 
-async def build_health_report(state: NodeState, problems: Iterable[Problem], *, is_public: bool) -> HealthReport:
+async def build_health_report(state: NodeState, problems: Iterable[Problem]) -> HealthReport:
     """Return the health that follows from problems, and from the indexes of certificates and hosts."""
     sources = state.sources
-    reader = Reader.for_scope(state.scope, is_public=is_public)
+    reader = state.reader
     unmanaged = dict[tuple[SubjectKind, str], HealthProblem]()
     issuers_without_crls = set[str]()
     is_complete = True
@@ -61,16 +68,16 @@ async def build_health_report(state: NodeState, problems: Iterable[Problem], *, 
         for blockage in problem.blocks:
             if blockage.stops_crls:
                 issuers_without_crls.update([blockage.issuer] if blockage.issuer else sources.context.settings.issuers)
-    certificates = await sources.catalogue.list_unhealthy_rows(state.scope)
-    hosts = await sources.hosts.get_index_for_forecast(state.scope, issuers_without_crls)
+    certificates = await sources.catalogue.list_unhealthy_rows(reader.access)
+    hosts = await sources.hosts.get_index_for_forecast(reader.access, issuers_without_crls)
     counts = Counter([(affected.kind, affected.health.level) for affected in unmanaged.values()])
     counts.update({(SubjectKind.HOST, level): len(hosts.by_health.get(level)) for level in PROBLEM_LEVELS})
     by_kind: dict[SubjectKind, Mapping[HealthLevel, int]] = {
         kind: {level: counts[kind, level] for level in PROBLEM_LEVELS} for kind in SubjectKind
     }
-    by_kind[SubjectKind.MANAGED] = await sources.catalogue.count_by_health(state.scope)
+    by_kind[SubjectKind.MANAGED] = await sources.catalogue.count_by_health(reader.access)
     return HealthReport(
-        scope=state.scope,
+        scope=reader.access,
         certificates=certificates,
         unmanaged=list(unmanaged.values()),
         hosts=hosts,
@@ -79,7 +86,7 @@ async def build_health_report(state: NodeState, problems: Iterable[Problem], *, 
     )
 
 
-def describe_problem(row: ProblemRow) -> HealthProblem:
+def describe_problem(row: ProblemRow, adapt_health: Callable[[Health], Health]) -> HealthProblem:
     """Return a row of the list of problems in the form that all kinds share."""
     if isinstance(row, HealthProblem):
         return row
@@ -90,7 +97,7 @@ def describe_problem(row: ProblemRow) -> HealthProblem:
         title=format_certificate_title(certificate),
         owner=certificate.owner,
         page=build_certificate_page_url(certificate.id),
-        health=row.health,
+        health=adapt_health(row.health),
     )
 
 

@@ -11,6 +11,7 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
@@ -70,8 +71,8 @@ class _Remainder(msgspec.Struct, frozen=True):
 
 async def find_host_problems(state: NodeState) -> Sequence[Problem]:
     """Return the problems of hosts. A request reads only the most urgent groups, and counts the others."""
-    index = await state.sources.hosts.get_index(state.scope)
-    groups = index.list_problem_groups(None if state.is_shared else _MAX_GROUPS_PER_KIND_AND_REQUEST)
+    index = await state.sources.hosts.get_index(state.reader.access)
+    groups = index.list_problem_groups(None if state.reader.is_receiver else _MAX_GROUPS_PER_KIND_AND_REQUEST)
     unread_count = index.count_problem_groups() - len(groups)
     problems = list[Problem]()
     async for key, row in CooperativeIterator((key, row) for key, rows in groups for row in rows):
@@ -106,7 +107,8 @@ def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Pr
         deployment.severity is Severity.BAD or deployment.use is HostDeploymentStatus.NOT_SERVED
         for deployment in rest.problem_deployments
     )
-    for (kind, _), others in build_problems_of_host(rest, outdated[0].outage_at if has_other_outage else None).items():
+    outage_at = outdated[0].outage_at if has_other_outage else None
+    for (kind, _), others in build_problems_of_host(rest, state.reader.access, outage_at).items():
         if kind is HostProblemKind.OUTDATED:
             problems += others
     return problems
@@ -118,14 +120,18 @@ def _get_cached_problems(state: NodeState, index: HostIndex, row: HostRow) -> Ma
     if cached is None or not now - _MAX_CACHE_AGE < cached[0] <= now:
         outage_time = index.find_outage_time(row.status.alert_key, now.timestamp())
         outage_at = None if outage_time == NEVER else datetime.fromtimestamp(outage_time, UTC)
-        cached = (now, build_problems_of_host(row.status, outage_at))
+        cached = (now, build_problems_of_host(row.status, state.reader.access, outage_at))
         state.sources.host_problems[row] = cached
     return cached[1]
 
 
-def build_problems_of_host(host: HostStatus, outage_at: datetime | None) -> Mapping[HostGroupKey, Sequence[Problem]]:
-    """Return a host's problems. `outage_at` is when its clients get errors if no certificate is deployed."""
-    subject = Subject(ref=Ref(kind=ObjectKind.HOST, name=host.name, owner=host.owner), visibility=Visibility.PUBLIC)
+def build_problems_of_host(
+    host: HostStatus, access: CertificateAccessFilter, outage_at: datetime | None
+) -> Mapping[HostGroupKey, Sequence[Problem]]:
+    """Return a host's problems within `access`. Without a deployment, its clients get errors from `outage_at`."""
+    subject = Subject(
+        ref=Ref(kind=ObjectKind.HOST, name=host.name, owner=host.owner), visibility=Visibility.PUBLIC, resource=access
+    )
     problems = dict[HostGroupKey, Sequence[Problem]]()
     for (kind, details), members in groupby(iter_host_problems(host), attrgetter("kind", "details")):
         alert = _ALERT_BUILDERS[kind](_HostGroup(details, [host], 1))

@@ -8,10 +8,9 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast
 from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import OwnerFilter
+from acme_manager.domain.problems.visibility import OwnerFilter, Reader, Subject, can_see
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.activity.fetches import CertificateFetchLog
@@ -60,18 +59,20 @@ class ProblemSources:
 class NodeState:
     """What this node knows at one time.
 
-    `scope` selects the indexes to read, so that a team's page does not pay for other teams' problems. The failing
-    certificates (`cases`) and the `forecast` cover that scope. Both follow from health, so both are empty for a rule
-    with an effect on health. With `is_shared`, the list serves all receivers, so it also needs the problems that only
-    single owners see.
+    `reader` only saves work, so that a team's page does not pay for other teams' problems: `can_see` still checks each
+    problem. A receiver stands for all receivers. The failing certificates (`cases`) and the `forecast` cover the
+    reader's scope. Both follow from health, so both are empty for a rule with an effect on health.
     """
 
     sources: ProblemSources
-    scope: CertificateAccessFilter
+    reader: Reader
     now: datetime
     cases: Sequence[CertificateProblem] = ()
     forecast: OutageForecast = attrs.Factory(
         lambda state: OutageForecast(at=state.now.timestamp(), next_start=NEVER), takes_self=True
     )
-    is_shared: bool = False
     has_receiver: OwnerFilter = lambda _owner: True  # a rule may skip costly work for other owners
+
+    def is_wanted(self, subject: Subject) -> bool:
+        """Return False if nobody will read about a subject. A rule may then skip problems that cause no others."""
+        return self.reader.is_receiver or can_see(self.reader, subject)

@@ -10,16 +10,16 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import Health, HealthReason
 from acme_manager.domain.health.reasons import ReasonCode, RenewalObstacle, iter_obstacle_reasons
 from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import Reader, Visibility
+from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.visibility import ANY_OWNER, Reader, Subject, can_see
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sentences import format_as_sentence
-from acme_manager.errors import IN_CONFIG_FILE_HINT
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.alerts.rate_limit_alerts import build_insufficient_limits_problem
 from acme_manager.services.alerts.rate_limit_forecast import predict_rate_limit_outages
 from acme_manager.services.alerts.renewal_blockers import (
     EXPIRING_DEPENDENCIES,
@@ -29,7 +29,7 @@ from acme_manager.services.alerts.renewal_blockers import (
     RenewalBlockers,
     is_ca_expiry,
 )
-from acme_manager.services.alerts.system import SystemAlertContext
+from acme_manager.services.alerts.system import SystemAlertContext, build_dependency_problem
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.transitions import compute_coarse_version
@@ -37,7 +37,9 @@ from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import ObservableTable
 
 # The runbook entry of a hidden obstacle. Also replaces the obstacle's key, which may contain an object's name.
-_HIDDEN_KEY = "renewal blocked"
+HIDDEN_KEY = "renewal blocked"
+_HIDDEN_PROBLEM = Problem(key=HIDDEN_KEY, code=HIDDEN_KEY, title="The server will not be able to renew the certificate")
+_TOKEN_PROBLEM = Problem(key=HIDDEN_KEY, code="download token")  # the text does not say which token
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -49,7 +51,7 @@ class RenewalObstacleTracker:
     state: ClusterState
     fetches: CertificateFetchLog
     budgets: CaRateLimitBudgets
-    _problems: Sequence[Problem] = attrs.field(default=(), init=False)
+    _problems: Mapping[str, Problem] = attrs.field(factory=dict, init=False)  # by key
     _blockers: RenewalBlockers | None = attrs.field(default=None, init=False)
     _blockers_version: object = attrs.field(default=None, init=False)
     _rate_limit_outages: Mapping[str, float] = attrs.field(factory=dict, init=False)  # by certificate key
@@ -67,9 +69,9 @@ class RenewalObstacleTracker:
 
     async def refresh(self, rows: ObservableTable[CatalogueRow], now: datetime) -> Collection[str]:
         """Update the obstacles, and return the keys of the certificates whose reasons may have changed."""
-        self._problems = await self.find_blocking_problems()
+        self._problems = {problem.key: problem for problem in await self.find_blocking_problems()}
         blockers = RenewalBlockers.collect(
-            self._problems, self.context, self.state.token_index, self.fetches, self.budgets
+            self._problems.values(), self.context, self.state.token_index, self.fetches, self.budgets
         )
         changed_keys = await self._refresh_rate_limits(blockers, rows, now)
         previous = self._blockers
@@ -118,46 +120,52 @@ class RenewalObstacleTracker:
             if key not in deadlines:
                 yield replace(self._get_reason(key), outage_at=datetime.fromtimestamp(outage_time, UTC))
 
+    def describe_cause(self, key: str, reader: Reader) -> Alert:
+        """Describe the problem behind an obstacle, in general words if the reader may not see the problem."""
+        problem = self._find_problem(key)
+        if problem is not None and can_see(reader, problem.subject):
+            return replace(describe_from_runbook([problem], reader), key=key)
+        return describe_from_runbook(
+            [_TOKEN_PROBLEM if key.startswith(TOKEN_ALERT_PREFIX) else _HIDDEN_PROBLEM], reader
+        )
+
+    def adapt_health(self, health: Health, reader: Reader) -> Health:
+        """Return health that names the obstacles which a reader may see, and has no key of any other obstacle."""
+        reasons = tuple(
+            replace(self._build_reason(reason.alert_key, reader), outage_at=reason.outage_at)
+            if reason.code == ReasonCode.RENEWAL_BLOCKED
+            else reason
+            for reason in health.reasons
+        )
+        return replace(health, reasons=reasons)
+
     def _get_reason(self, key: str) -> HealthReason:
-        """Return the reason for an obstacle, with no more details than the owner of a certificate may see."""
+        """Return the reason that the index keeps for all readers."""
         if key not in self._reasons:
-            alert = describe_obstacle(key)
-            for problem in self._problems:
-                if problem.key == key and problem.subject.visibility is Visibility.EVERYONE:
-                    active = describe_from_runbook([problem], Reader())
-                    alert = replace(active, detail="See the alert on the Overview page for the cause and the fix.")
-            self._reasons[key] = HealthReason(
-                code=ReasonCode.RENEWAL_BLOCKED,
-                message=format_as_sentence(alert.title),
-                advice=alert.detail,
-                runbook_key=alert.runbook_key,
-                alert_key=key,
-            )
+            self._reasons[key] = replace(self._build_reason(key, ANY_OWNER), alert_key=key)
         return self._reasons[key]
 
+    def _build_reason(self, key: str, reader: Reader) -> HealthReason:
+        cause = self.describe_cause(key, reader)
+        has_alert = cause.key in self._problems
+        return HealthReason(
+            code=ReasonCode.RENEWAL_BLOCKED,
+            message=format_as_sentence(cause.title),
+            advice="See the alert on the Overview page for the cause and the fix." if has_alert else cause.detail,
+            runbook_key=cause.runbook_key,
+            alert_key=cause.key,
+        )
 
-def describe_obstacle(key: str) -> Alert:
-    """Return the description of an obstacle whose alert has not begun, or is not visible."""
-    if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
-        return build_runbook_alert(key, key, key.removeprefix(EXPIRY_ALERT_PREFIX), severity=Severity.GOOD)
-    if key.startswith(TOKEN_ALERT_PREFIX):
-        title = "A token that downloads the certificate will expire"
-        detail = "Rotate the token before it expires."
-        return Alert(key=key, severity=Severity.GOOD, title=title, detail=detail, page="tokens")
-    if key.startswith(RATE_LIMIT_ALERT_PREFIX):
-        issuer = key.removeprefix(RATE_LIMIT_ALERT_PREFIX)
-        title = f"The rate limits of {issuer} don't allow all certificates to be renewed in time"
-        detail = f"Give the issuer a `fallback` CA, or higher `limits` if the CA allows them, {IN_CONFIG_FILE_HINT}."
-        return Alert(key=key, severity=Severity.WARN, title=title, detail=detail, page="issuers")
-    title = "This server can't renew the certificate at the moment"
-    detail = "See the alerts on the Overview page."
-    return Alert(key=_HIDDEN_KEY, severity=Severity.WARN, title=title, detail=detail, runbook_key=_HIDDEN_KEY)
-
-
-def redact_obstacle_keys(health: Health) -> Health:
-    """Return health for an owner's JSON, without the keys of hidden obstacles."""
-    reasons = tuple(
-        replace(reason, alert_key=_HIDDEN_KEY) if reason.runbook_key == _HIDDEN_KEY else reason
-        for reason in health.reasons
-    )
-    return replace(health, reasons=reasons)
+    def _find_problem(self, key: str) -> Problem | None:
+        """Return the active or predicted problem behind an obstacle; None if the obstacle has just ended."""
+        if key in self._problems:
+            return self._problems[key]
+        if key.startswith(RATE_LIMIT_ALERT_PREFIX):
+            return build_insufficient_limits_problem(key.removeprefix(RATE_LIMIT_ALERT_PREFIX))
+        if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
+            return replace(build_dependency_problem(key), severity=Severity.GOOD)
+        token = self.state.tokens.get(key.removeprefix(TOKEN_ALERT_PREFIX))
+        if token is None:
+            return None
+        subject = Subject(ref=Ref(kind=ObjectKind.TOKEN, name=token.id, owner=token.username))
+        return replace(_TOKEN_PROBLEM, subject=subject, severity=Severity.GOOD, fix=Fix("tokens"))

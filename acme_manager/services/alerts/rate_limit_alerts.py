@@ -10,7 +10,6 @@ from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.alerts.obstacles import describe_obstacle
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
 from acme_manager.services.alerts.system import SystemAlertContext, build_issuer_subject
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
@@ -47,18 +46,14 @@ async def find_insufficient_rate_limits(state: NodeState) -> Iterable[Problem]:
     for name in state.sources.context.settings.issuers:
         key = RATE_LIMIT_ALERT_PREFIX + name
         if key in state.forecast.obstacles:
-            text = describe_obstacle(key)
-            problem = Problem(
-                key=FORECAST_ALERT_PREFIX + key,
-                code="insufficient limits",
-                names=(name,),
-                title=text.title,
-                detail=text.detail,
-                outage_at=state.forecast.find_first_outage_time([key]),
-                fix=Fix(text.page),
-            )
-            problems.append(problem)
+            problems.append(build_insufficient_limits_problem(name, state.forecast.find_first_outage_time([key])))
     return problems
+
+
+def build_insufficient_limits_problem(issuer: str, outage_at: datetime | None = None) -> Problem:
+    """Return the problem of an issuer whose rate limits will let certificates expire."""
+    key = FORECAST_ALERT_PREFIX + RATE_LIMIT_ALERT_PREFIX + issuer
+    return Problem(key=key, code="insufficient limits", names=(issuer,), outage_at=outage_at, fix=Fix("issuers"))
 
 
 def _describe_exhausted_limits(budget: IssuerBudget) -> Iterator[tuple[str, datetime | None]]:

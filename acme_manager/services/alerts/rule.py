@@ -34,7 +34,6 @@ class Rule:
     """Finds one kind of problem, whoever will read about it. For notifications, rules run only on the leader.
 
     - `reasons`: returns the service that gives the health index the same findings for single managed certificates.
-    - `needs_full_scope`: an owner's request skips the rule, whose problems neither concern owners nor cause theirs.
     - `is_large`: a certificate's page skips the rule, which can find thousands of problems that stop no renewal.
     """
 
@@ -42,13 +41,10 @@ class Rule:
     find: Finder
     effect: Effect | None = None
     reasons: Callable[[ProblemSources], ReasonSource] | None = None
-    needs_full_scope: bool = False
     is_large: bool = False
 
     async def run(self, state: NodeState) -> Sequence[Problem]:
         """Return the rule's problems, or one problem that reports the rule's failure. Raises Unavailable."""
-        if self.needs_full_scope and state.scope.owner is not None:
-            return ()
         try:
             found = self.find(state)
             problems = list(await found if isinstance(found, Awaitable) else found)

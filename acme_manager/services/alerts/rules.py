@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import Subject
 from acme_manager.services.alerts import system
 from acme_manager.services.alerts.approval_alerts import find_approval_requests, find_pending_acme_clients
 from acme_manager.services.alerts.causes.linker import link_causes
@@ -29,9 +30,14 @@ def _from_context(find: Callable[[system.SystemAlertContext], Iterable[Problem]]
     return lambda state: find(state.sources.context)
 
 
+def _skip_if_unseen(find: Finder) -> Finder:
+    """Adapt a costly function whose problems have the default subject's readers, and cause no other problems."""
+    return lambda state: find(state) if state.is_wanted(Subject()) else ()
+
+
 def _find_node_problems(state: NodeState) -> Iterable[Problem]:
     own = system.find_local_problems(state.sources.context)
-    return state.sources.node_alerts.merge_problems(own, is_shared=state.is_shared)
+    return state.sources.node_alerts.merge_problems(own, is_shared=state.reader.is_receiver)
 
 
 RULES: Sequence[Rule] = (
@@ -45,22 +51,22 @@ RULES: Sequence[Rule] = (
     Rule("exhausted rate limits", _from_context(find_exhausted_rate_limits)),
     Rule("backups", _from_context(system.find_overdue_backup)),
     Rule("renewal windows", _from_context(system.find_moved_renewal_windows)),
-    Rule("unrequested identities", _from_context(find_unrequested_identities), needs_full_scope=True),
+    Rule("unrequested identities", _from_context(find_unrequested_identities)),
     Rule("previous CAs", _from_context(system.find_certificates_of_previous_cas)),
-    Rule("damaged records", _from_context(system.find_damaged_records), needs_full_scope=True),
-    Rule("restores", lambda state: state.sources.context.restore_reviews.find_problems(), needs_full_scope=True),
-    Rule("offboarding", lambda state: state.sources.context.offboarded_users.find_problems(), needs_full_scope=True),
-    Rule("plain HTTP", _from_context(system.find_plain_http_callers), needs_full_scope=True),
-    Rule("logs", _from_context(system.find_log_warnings), needs_full_scope=True),
+    Rule("damaged records", _from_context(system.find_damaged_records)),
+    Rule("restores", _skip_if_unseen(lambda state: state.sources.context.restore_reviews.find_problems())),
+    Rule("offboarding", _skip_if_unseen(lambda state: state.sources.context.offboarded_users.find_problems())),
+    Rule("plain HTTP", _from_context(system.find_plain_http_callers)),
+    Rule("logs", _skip_if_unseen(_from_context(system.find_log_warnings))),
     Rule("insufficient rate limits", find_insufficient_rate_limits),
     Rule("shared names", lambda state: state.sources.shared_names.find_problems()),
-    Rule("DANE", lambda state: state.sources.tlsa.find_problems(state.scope), reasons=lambda sources: sources.tlsa),
+    Rule("DANE", lambda state: state.sources.tlsa.find_problems(), reasons=lambda sources: sources.tlsa),
     Rule("discovered certificates", find_discovered_certificates, Effect.UNMANAGED_HEALTH, is_large=True),
     Rule("approval requests", find_approval_requests, is_large=True),
-    Rule("unrestricted CAs", find_unrestricted_cas, needs_full_scope=True),
+    Rule("unrestricted CAs", _skip_if_unseen(find_unrestricted_cas)),
     Rule("lost names", find_lost_names),
     Rule("lost credentials", find_lost_credentials),
-    Rule("ACME clients", find_pending_acme_clients, needs_full_scope=True),
+    Rule("ACME clients", _skip_if_unseen(find_pending_acme_clients)),
     Rule("bulk operations", find_paused_operations),
     Rule("tokens", find_expiring_tokens),
     Rule(

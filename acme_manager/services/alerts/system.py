@@ -326,9 +326,14 @@ def _find_failing_dependencies(context: SystemAlertContext) -> Iterator[Problem]
         yield Problem(key="leader elsewhere", code="forwarding", subject=_CLUSTER, reason=detail, fix=Fix("cluster"))
     for part, error in context.dependencies.latest_results().items():
         if error and error != _storage_error_caused_by_down_nodes(context):
-            kind, _, name = part.partition(" ")
-            blocks = {"plugin": (Blockage(),), "dns": (Blockage(dns_provider=name),)}.get(kind, ()) if name else ()
-            yield Problem(key=part, code=part, subject=_CLUSTER, names=(name,), reason=error, blocks=blocks)
+            yield build_dependency_problem(part, error)
+
+
+def build_dependency_problem(part: str, error: str = "") -> Problem:
+    """Return the problem of a part of `/ready`, which has failed or will expire."""
+    kind, _, name = part.partition(" ")
+    blocks = {"plugin": (Blockage(),), "dns": (Blockage(dns_provider=name),)}.get(kind, ()) if name else ()
+    return Problem(key=part, code=part, subject=_CLUSTER, names=(name,), reason=error, blocks=blocks)
 
 
 def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:

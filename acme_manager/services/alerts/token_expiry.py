@@ -10,7 +10,6 @@ from operator import itemgetter
 
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import Owner
 from acme_manager.domain.access.token import (
     EXPIRY_NOTICE,
     Scope,
@@ -74,7 +73,7 @@ async def find_expiring_tokens(state: NodeState) -> Iterable[Problem]:
     now = state.now
     expiring = []
     async for token in CooperativeIterator(tokens.list_expiring_before(now + EXPIRY_NOTICE)):
-        if not state.scope.covers(Owner(token.username)):
+        if not state.is_wanted(Subject(shared_with=(token.username,))):
             continue
         expires_at = parse_token_expiry(token.expires)
         if is_credential_expiring_soon(estimate_secret_creation_time(token, expires_at), expires_at, now):

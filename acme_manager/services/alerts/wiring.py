@@ -36,6 +36,7 @@ class AlertServices:
 
     context: SystemAlertContext
     collector: AlertCollector
+    obstacles: RenewalObstacleTracker
     recent_counts: ExpiringCache[AlertCount]  # by viewer
 
 
@@ -104,5 +105,6 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     return AlertServices(
         context=alert_context,
         collector=alerts,
+        obstacles=obstacles,
         recent_counts=ExpiringCache(_COUNT_TTL_SECONDS, _MAX_CACHED_COUNTS),
     )

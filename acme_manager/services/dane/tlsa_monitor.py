@@ -17,7 +17,6 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
@@ -124,13 +123,11 @@ class TlsaMonitor:
         """Return the last result for a certificate, or None if no TLSA record is known."""
         return self._results.get(certificate.key)
 
-    def find_problems(self, scope: CertificateAccessFilter) -> Iterator[Problem]:
+    def find_problems(self) -> Iterator[Problem]:
         """Yield each certificate whose records don't match now, or won't match after the renewal."""
         for key, result in self._results.items():
             certificate = self.deps.state.certificates.get(key)
-            if certificate is None or not scope.covers(certificate):
-                continue
-            if result.worst_problem is not None:
+            if certificate is not None and result.worst_problem is not None:
                 yield self._build_problem(certificate, result, result.worst_problem)
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:

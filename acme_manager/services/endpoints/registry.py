@@ -9,7 +9,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, ServedName
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
@@ -96,9 +96,13 @@ class EndpointRegistry:
         return temporarily_append(listener, self._certificate_listeners)
 
     def is_accessible(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> bool:
-        """Return True if the access covers the endpoint's name, and its expected certificate if that exists."""
+        """Return True if the access covers all resources of the endpoint."""
+        return all(map(access.covers, self.list_resources(endpoint)))
+
+    def list_resources(self, endpoint: MonitoredEndpoint) -> tuple[Certificate | ServedName, ...]:
+        """Return the endpoint's name, and its expected certificate if that exists."""
         expected = self._deps.state.certificates.get(endpoint.certificate)
-        return access.covers(endpoint.served_name) and (expected is None or access.covers(expected))
+        return (endpoint.served_name,) if expected is None else (endpoint.served_name, expected)
 
     def require_access(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> None:
         """Raise AccessDenied if a caller's restrictions exclude an endpoint's name, or its saved settings."""
@@ -167,10 +171,9 @@ class EndpointRegistry:
                 return EndpointEvidence.INSUFFICIENT
         return EndpointEvidence.VERIFIED
 
-    async def list_problem_statuses(self, access: CertificateAccessFilter) -> list[EndpointStatus]:
-        """Return the statuses of the visible endpoints that have a problem."""
-        statuses = CooperativeIterator(self._iter_statuses(sorted(self._problem_ids), self._deps.clock.now()))
-        return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
+    def iter_problem_statuses(self) -> Iterator[EndpointStatus]:
+        """Return the statuses of all endpoints that have a problem."""
+        return self._iter_statuses(sorted(self._problem_ids), self._deps.clock.now())
 
     async def list_unverified_alert_keys(self) -> set[str]:
         """Return the keys of alerts that may be missing only because an endpoint has no result yet."""

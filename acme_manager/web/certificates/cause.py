@@ -14,6 +14,7 @@ from acme_manager.domain.problems.visibility import Subject, can_fix, can_see
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.certificate_cause import find_renewal_cause
+from acme_manager.services.alerts.obstacles import HIDDEN_KEY
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.web.overview.alerts import AlertAction, build_page_action, find_credentials_action
 
@@ -42,7 +43,7 @@ async def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry) -> Renew
     explains_condition = select_main_reason(entry.health).code != ReasonCode.RENEWAL_BLOCKED
     if not can_see(reader, root.subject):
         sentence = describe_who_can_fix(entry.condition.runbook_key)
-        return RenewalCause(alert_key=root.key, explains_condition=explains_condition, sentence=sentence)
+        return RenewalCause(alert_key=HIDDEN_KEY, explains_condition=explains_condition, sentence=sentence)
     alert = ActiveAlert(roots=[root], reader=reader, at=now).summary
     is_repeated = root.code == "failed DNS credentials"
     return RenewalCause(

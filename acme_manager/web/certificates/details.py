@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.approvals import list_visible_queued_requests
@@ -37,6 +38,7 @@ from acme_manager.actions.certificates.private_keys import (
     require_private_key_access,
 )
 from acme_manager.actions.endpoints import list_certificate_endpoints
+from acme_manager.actions.health import make_health_adapter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     ADDITIONAL_FIELDS,
@@ -195,7 +197,7 @@ async def _render_existing_certificate(
     return await render_page(
         "certificates/detail.html",
         viewer,
-        entry=entry,
+        entry=replace(entry, health=make_health_adapter(viewer)(entry.health)),
         certificate=record,
         stored=stored_data,
         renewal=renewal,

@@ -7,7 +7,7 @@ import enum
 import msgspec
 
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.alerts import can_move_from_issuer, needs_another_issuer
+from acme_manager.actions.alerts import can_move_from_issuer
 from acme_manager.actions.certificates.private_keys import explain_unavailable_key
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
@@ -15,6 +15,8 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
 from acme_manager.domain.health.status import select_main_reason
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.alerts.certificate_fix import list_unavailable_issuers, needs_another_issuer
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.web.certificates.cause import RenewalCause
 
@@ -78,7 +80,8 @@ def choose_primary_action(
         return PrimaryAction.IMPORT
     if condition.severity is not Severity.BAD and entry.health.reasons and select_main_reason(entry.health).host:
         return PrimaryAction.VIEW_HOSTS
-    if cause is not None or needs_another_issuer(condition, entry.certificate.next_issuer):
+    unavailable_issuers = list_unavailable_issuers(current_services().alerts.context)
+    if cause is not None or needs_another_issuer(condition, entry.certificate.next_issuer, unavailable_issuers):
         return _choose_action_for_blocked_renewal(entry, permitted, cause)
     if condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.DNS:
         return PrimaryAction.NONE

@@ -16,12 +16,10 @@ from msgspec.structs import replace
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
     VisibleAlerts,
-    can_be_fixed_by_renewal,
     compute_alert_id,
     find_certificate_to_restore,
     find_issuer_to_leave,
     is_about_certificates,
-    needs_another_issuer,
     rank_alert_urgency,
 )
 from acme_manager.actions.retries import can_retry
@@ -41,14 +39,14 @@ from acme_manager.domain.certificates.titles import (
     build_certificate_query_params,
     build_page_url,
 )
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
+from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
-from acme_manager.domain.problems.problem import Fix, Problem
+from acme_manager.domain.problems.problem import Fix, FixStep, Problem
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
-from acme_manager.services.alerts.grouping import CertificateProblemGroup, worst_severity
+from acme_manager.services.alerts.grouping import CertificateProblem, CertificateProblemGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificates.form_helpers import build_retry_request_url
 from acme_manager.web.setup.credentials_links import find_credentials_fix, has_working_credentials
@@ -111,10 +109,15 @@ async def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[A
 
 async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, Silence]) -> AlertRow:
     group = get_certificate_group(alert.roots)
-    row = _build_alert_row(viewer, alert.summary) if group is None else _build_group_row(viewer, group, alert.summary)
+    summary = alert.summary
     alert_id = compute_alert_id(alert)
     silence = silences.get(alert_id)
-    actions = list(row.actions)
+    if group is None:
+        actions = list(_iter_page_actions(viewer, summary))
+    else:
+        actions = list(_iter_fix_actions(viewer, alert.roots[0].fix, group, summary.page))
+    if summary.runbook_link:
+        actions.append(AlertAction("Troubleshooting", summary.runbook_link))
     affected = get_certificate_group(alert.problems) if group is None else None
     if affected is not None:
         actions += _list_group_actions(viewer, affected, list_link="")
@@ -122,10 +125,17 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
         issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
             actions.insert(0, _build_move_action(group, issuer))
-        if can_silence_alert(viewer, alert) and not row.key.endswith(_SUMMARY_KEY_SUFFIX):
+        if can_silence_alert(viewer, alert) and not alert.roots[0].key.endswith(_SUMMARY_KEY_SUFFIX):
             actions.append(AlertAction("Silence…", build_page_url("alert-silence", id=alert_id)))
-    return replace(
-        row,
+    return AlertRow(
+        key=group.first.id.key if group else summary.key,
+        severity=summary.severity,
+        outage_at=summary.by,
+        link=summary.page,
+        explanation=_explain_group(viewer, group) if group else explain_alert(summary),
+        alert=None if group else summary,
+        group=group,
+        history=_read_failure_history(group.first.id) if group else None,
         actions=actions,
         silenced_until=silence.expires_at if silence else None,
         consequences=alert.consequences[:MAX_LISTED_CONSEQUENCES],
@@ -192,81 +202,53 @@ def find_credentials_action(
     return None
 
 
-def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
-    actions = []
+def _explain_group(viewer: Viewer, group: CertificateProblemGroup) -> AlertExplanation:
+    explanation = explain_condition(group.condition, is_admin=viewer.admin)
+    if group.condition.cause == "credentials" and has_working_credentials(group.first.about):
+        return replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
+    return explanation
+
+
+def _iter_page_actions(viewer: Viewer, alert: Alert) -> Iterator[AlertAction]:
     deleted_id = find_certificate_to_restore(viewer, alert)
     if deleted_id is not None and viewer.session is not None:
-        actions.append(AlertAction("Restore…", build_certificate_page_url(deleted_id)))
+        yield AlertAction("Restore…", build_certificate_page_url(deleted_id))
     if alert.page:
-        actions.append(build_page_action(alert))
-    if alert.runbook_link:
-        actions.append(AlertAction("Troubleshooting", alert.runbook_link))
-    return AlertRow(
-        key=alert.key,
-        severity=alert.severity,
-        outage_at=alert.by,
-        link=alert.page,
-        actions=actions,
-        explanation=explain_alert(alert),
-        alert=alert,
-    )
+        yield build_page_action(alert)
 
 
-def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, summary: Alert) -> AlertRow:
-    link = summary.page
-    if group.count == 1:
-        actions = list(_list_certificate_actions(viewer, group))
-    else:
-        actions = list(_list_group_actions(viewer, group, link))
-    remedy = group.condition.remedy
-    explanation = explain_condition(group.condition, is_admin=viewer.admin)
-    credentials_action = find_credentials_action(viewer, group.first.about, group.condition)
-    # Until the issuer or the credentials work again, a retry fails.
-    if needs_another_issuer(group.condition, group.issuer):
-        actions.insert(0, AlertAction("View issuers", "issuers"))
+def _iter_fix_actions(viewer: Viewer, fix: Fix, group: CertificateProblemGroup, link: str) -> Iterator[AlertAction]:
+    """Yield the buttons of a fix. Until the issuer or the credentials work again, a retry fails."""
+    first = group.first
+    credentials_action = find_credentials_action(viewer, first.about, first.condition)
+    if FixStep.CHANGE_ISSUER in fix.steps:
+        yield AlertAction("View issuers", "issuers")
     elif credentials_action is not None:
-        actions.insert(0, credentials_action)
-    elif group.condition.cause == "credentials":
-        explanation = replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
-    elif remedy is ConditionRemedy.DNS:
-        actions.append(AlertAction("View DNS providers", "dns"))
-    elif remedy is ConditionRemedy.ISSUER:
-        actions.append(AlertAction("View issuers", "issuers"))
-    elif remedy is ConditionRemedy.OPERATION and viewer.admin:
-        actions.append(AlertAction("View bulk operations", "operations"))
-    if group.condition.runbook_link:
-        actions.append(AlertAction("Troubleshooting", group.condition.runbook_link))
-    return AlertRow(
-        key=group.first.id.key,
-        severity=summary.severity,
-        outage_at=summary.by,
-        link=link,
-        actions=actions,
-        explanation=explanation,
-        group=group,
-        history=_read_failure_history(group.first.id),
-    )
+        yield credentials_action
+    if group.count > 1:
+        yield from _list_group_actions(viewer, group, link)
+    elif _may_change(viewer, Scope.UPDATE if first.has_certificate else Scope.CREATE, first.id):
+        yield from _iter_step_actions(fix.steps, first)
+    if group.count == 1 and first.has_certificate:
+        yield AlertAction("View certificate", link)
+    page = fix.page if viewer.admin else fix.read_only_page
+    if page and credentials_action is None:
+        yield AlertAction(fix.action, page)
 
 
-def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) -> Iterator[AlertAction]:
-    certificate_id = group.first.id
-    condition = group.condition
-    fields = build_certificate_query_params(certificate_id)
-    if not group.first.has_certificate:
-        if _may_change(viewer, Scope.CREATE, certificate_id):
-            text = "Edit the request" if condition.code is ConditionCode.REQUEST_FAILED else "Request again"
-            yield AlertAction(text, build_retry_request_url(certificate_id))
+def _iter_step_actions(steps: Iterable[FixStep], case: CertificateProblem) -> Iterator[AlertAction]:
+    fields = build_certificate_query_params(case.id)
+    for step in steps:
+        if step is FixStep.EDIT_REQUEST:
+            yield AlertAction("Edit the request", build_retry_request_url(case.id))
+        elif step is FixStep.REQUEST_AGAIN:
+            yield AlertAction("Request again", build_retry_request_url(case.id))
+        elif step is FixStep.DISMISS:
             yield AlertAction("Dismiss", "certificate-dismiss", fields)
-        return
-    if _may_change(viewer, Scope.UPDATE, certificate_id):
-        has_failed_request = condition.code is ConditionCode.REQUEST_FAILED
-        if has_failed_request and can_retry(group.first):
+        elif step is FixStep.EDIT:
+            yield AlertAction("Edit certificate", build_certificate_page_url(case.id, "certificate-update"))
+        elif step is FixStep.RENEW or (step is FixStep.REPEAT and can_retry(case)):
             yield AlertAction("Retry now", "certificate-renew", fields)
-        if has_failed_request or condition.remedy is ConditionRemedy.CHANGE:
-            yield AlertAction("Edit certificate", build_certificate_page_url(certificate_id, "certificate-update"))
-        if can_be_fixed_by_renewal(group.first):
-            yield AlertAction("Retry now", "certificate-renew", fields)
-    yield AlertAction("View certificate", build_certificate_page_url(certificate_id))
 
 
 def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_link: str) -> Iterator[AlertAction]:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 import msgspec
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.actions.health import report_visible_health
+from acme_manager.actions.health import make_health_adapter, report_visible_health
 from acme_manager.domain.health.health import PROBLEM_LEVELS, SubjectKind
 from acme_manager.http_server.requests.query import describe_choices, parse_query
 from acme_manager.http_server.responses.json import stream_json_list
 from acme_manager.services.alerts.health_report import describe_problem
-from acme_manager.services.alerts.obstacles import redact_obstacle_keys
 from acme_manager.util.paging import select_keyed_page
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.rendering.page import render_page, wants_json
@@ -36,12 +35,10 @@ async def show_health_page() -> Response:
     query = parse_query(HealthPageQuery)
     health = await report_visible_health(viewer)
     rows = await health.list_sorted_problems(level=query.level, kind=query.kind)
+    describe = partial(describe_problem, adapt_health=make_health_adapter(viewer))
     if wants_json():
-        problems = (describe_problem(row) for _, row in rows)
-        if viewer.sees_all:
-            return stream_json_list(problems)
-        return stream_json_list(replace(problem, health=redact_obstacle_keys(problem.health)) for problem in problems)
-    page = select_keyed_page(rows, parse_page_request()).convert_rows(describe_problem)
+        return stream_json_list(describe(row) for _, row in rows)
+    page = select_keyed_page(rows, parse_page_request()).convert_rows(describe)
     totals = health.totals
     kind = SubjectKind(query.kind) if query.kind else None
     counts = {level: totals.by_kind[kind][level] if kind else totals.count(level) for level in PROBLEM_LEVELS}

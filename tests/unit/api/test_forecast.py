@@ -131,7 +131,7 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
     ):
         raise IssuerUnavailable("no")
     assert (await forecast(api))["reason"] == "The renewal worker is failing on alone"
-    assert (await forecast(api, api.token()))["reason"] == "This server can't renew the certificate at the moment"
+    assert (await forecast(api, api.token()))["reason"] == "The server will not be able to renew the certificate"
 
 
 async def test_long_rate_limit_wait_is_forecast_for_each_affected_owner(api: Api) -> None:

@@ -22,7 +22,12 @@ async def list_hosts_needing_attention(hosts: HostCatalogue) -> list[HostStatus]
 
 async def compute_host_alerts(hosts: Iterable[HostStatus]) -> list[Alert]:
     """Return an administrator's alerts about these hosts, without a forecast, the most severe first."""
-    problems = [problem for host in hosts for group in build_problems_of_host(host, None).values() for problem in group]
+    problems = [
+        problem
+        for host in hosts
+        for group in build_problems_of_host(host, ALL_CERTIFICATES, None).values()
+        for problem in group
+    ]
     problems.sort(key=lambda problem: (problem.facts.kind, problem.facts.rank))  # like the index
     alerts = await ProblemList(problems, datetime.fromtimestamp(0, UTC)).build_alerts(Reader())
     return sorted((alert.summary for alert in limit_host_alerts(alerts)), key=lambda alert: alert.severity.rank)

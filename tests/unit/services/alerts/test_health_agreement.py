@@ -23,7 +23,9 @@ from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketL
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
+from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.catalogue import catalogue, health_index
+from acme_manager.services.catalogue.host_problems import HostFacts
 from tests.parts.admin_cli import run_cli
 from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.served import serving
@@ -215,6 +217,20 @@ async def check_api(fleet: Fleet, owner: str = "") -> None:
         assert status["outage"]["begun"] == (worst == "outage")
 
 
+async def check_problem_list(fleet: Fleet) -> None:
+    """The objects that the list of problems affects are the objects that the incremental totals count."""
+    affected = set()
+    for problem in (await fleet.api.services.alerts.collector.list_all_problems()).problems:
+        affected.update(unmanaged.title for unmanaged in problem.affects)
+        if problem.blocks:
+            affected.update(site.domain for site in fleet.sites)  # all have the same issuer
+        elif isinstance(problem.facts, CertificateProblem):
+            affected.add(problem.facts.domain)
+        elif isinstance(problem.facts, HostFacts):
+            affected.add(problem.facts.host.name.removeprefix("host."))
+    assert affected == select_problems(fleet.expect_levels()).keys()
+
+
 async def check_exports(fleet: Fleet) -> None:
     levels = fleet.expect_levels()
     rows = csv.DictReader(io.StringIO(await fleet.read("/api/v1/certificates?format=csv")))
@@ -292,6 +308,7 @@ async def check_cli(fleet: Fleet) -> None:
 async def check_server_interfaces(fleet: Fleet, rng: Random) -> None:
     await check_api(fleet)
     await check_api(fleet, rng.choice(["alice", "bob"]))
+    await check_problem_list(fleet)
     await check_exports(fleet)
     await check_pages(fleet, rng.choice(fleet.sites))
     await check_notifications(fleet)

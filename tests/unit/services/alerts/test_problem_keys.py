@@ -21,7 +21,7 @@ RELEASED_KEYS = {
     "damaged records",
     "failed DNS credentials …",
     "failed rule …",
-    "forecast …",
+    "forecast limits of …",
     "identities",
     "identities … …",
     "issuer …",

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
+import attrs
 import pytest
 from msgspec.structs import replace
 
@@ -9,6 +12,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.problems.problem import Blockage, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject, can_see
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -16,9 +20,10 @@ from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.alerts import rules
 from acme_manager.services.alerts.rule import Effect, Rule
 from tests.unit.api.issuer_settings import DNS, send
-from tests.unit.services.notifications.incident import publish_certificate
+from tests.unit.services.notifications.incident import publish_certificate, start_incident
 from tests.unit.services.notifications.site import ADMINISTRATORS, Site, open_site
 from tests.unit.services.world import NOW
+from tests.unit.web.overview.public_read import enable_public_read
 
 PROBLEM = Problem(key="secret-key", code="backup", reason="secret-reason")
 CERTIFICATE = Subject(ref=Ref(kind=ObjectKind.CERTIFICATE, name="alice/test/a.test", owner="alice"))
@@ -77,7 +82,7 @@ async def test_owner_does_not_learn_the_name_of_failed_dns_credentials(monkeypat
             response = str(await site.call("GET", path, "alice"))
             assert "secret-name" not in response
             assert "A problem of the server will make the next renewal fail" in response
-        for path in ("forecast", "alerts"):
+        for path in ("health", "certificates", "forecast", "alerts"):
             assert "secret-name" in str(await site.call("GET", path))
 
 
@@ -139,9 +144,58 @@ async def test_mass_failure_hides_no_other_failure_and_its_entries_are_reused(mo
 
 
 def test_restricted_token_sees_no_certificate_whose_names_are_unknown():
-    assert can_see(Reader.for_scope(CertificateAccessFilter("alice")), CERTIFICATE)
-    assert not can_see(Reader.for_scope(CertificateAccessFilter("alice", keys=("alice/test/b.test",))), CERTIFICATE)
+    assert can_see(Reader(access=CertificateAccessFilter("alice")), CERTIFICATE)
+    assert not can_see(Reader(access=CertificateAccessFilter("alice", keys=("alice/test/b.test",))), CERTIFICATE)
 
 
 def test_every_reason_has_a_label():
     assert {*ReasonCode, *EndpointProblemCode} <= REASON_LABELS.keys()
+
+
+async def test_shared_list_tells_a_restricted_token_nothing_about_other_certificates(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        start_incident(site)
+        problems = await site.api.services.alerts.collector.list_all_problems()
+        alerts = await problems.build_alerts(Reader(access=CertificateAccessFilter("alice", ("other.test",))))
+        assert [problem.key for alert in alerts for problem in alert.problems] == ["issuer test"]
+
+
+async def test_anonymous_viewer_gets_no_key_of_a_hidden_obstacle(monkeypatch):
+    found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
+    async with open_site(monkeypatch) as site:
+        publish_certificate(site, "alice", "a.test", 45)
+        found.append(replace(PROBLEM, key="secret-key", blocks=(Blockage(),)))
+        enable_public_read(site.api.services.settings)
+        for page in ("", "health", "certificates", "find?q=a.test"):
+            response = await site.api.client.get(f"/ui/{page}", headers={"Accept": "application/json"})
+            text = str(await response.get_json())
+            assert "a.test" in text
+            assert "secret-" not in text
+
+
+@pytest.mark.parametrize(("cause", "has_alert"), [("rate limits", True), ("secret ID", True), ("secret ID", False)])
+async def test_predicted_outage_is_the_same_in_totals_health_forecast_and_alerts(cause, has_alert, monkeypatch):
+    async def check_secret_id():
+        return {"secret id": "expires soon" if has_alert else None}
+
+    async with open_site(monkeypatch) as site:
+        services = site.api.services
+        for owner, days_left in (("bob", 44), ("bob", 45), ("alice", 46)):
+            publish_certificate(site, owner, f"{days_left}.test", days_left)
+        if cause == "rate limits":
+            config = services.settings.config
+            limits = CaRateLimits(preset="none", new_orders=TokenBucketLimit(1, timedelta(days=100).total_seconds()))
+            issuer = attrs.evolve(config.issuers["test"], limits=limits)
+            services.settings.apply_config(attrs.evolve(config, issuers={"test": issuer}))
+        else:
+            services.health.dependencies.expiry_times["secret id"] = (NOW + timedelta(days=5)).timestamp()
+            await services.health.dependencies.run_probe(check_secret_id)
+        for reader in (ADMINISTRATORS, "alice"):
+            rows = await site.call("GET", "health", reader)
+            forecast = await site.call("GET", "forecast", reader)
+            alerts = await site.call("GET", "alerts", reader)
+            (reason,) = rows[0]["health"]["reasons"]
+            assert (await site.call("GET", "status", reader))["health"]["at_risk"] == len(rows)
+            assert (reason["outage_at"], reason["message"]) == (forecast["until"], f"{forecast['reason']}.")
+            assert [alert["outage_at"] for alert in alerts] == ([reason["outage_at"]] if has_alert else [])
+            assert (cause in f"{rows} {alerts}") == (reader == ADMINISTRATORS)

@@ -15,8 +15,9 @@ async def compute_active_alerts(
     sources = services.alerts.collector
     scope = CertificateAccessFilter(owner)
     overview = await sources.catalogue.build_overview(scope)
-    problems, _, _ = await sources.assess(scope, overview, is_public=is_public)
-    return await problems.build_alerts(Reader.for_scope(scope, is_public=is_public))
+    reader = Reader(access=scope, is_admin=owner is None and not is_public, is_public=is_public)
+    problems, _, _ = await sources.assess(reader, overview)
+    return await problems.build_alerts(reader)
 
 
 async def compute_viewed_alerts(
