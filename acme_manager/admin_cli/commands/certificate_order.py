@@ -461,7 +461,7 @@ def _choose_dns_challenge(client: ApiClient, issuer_name: str) -> str:
     ]
     if len(choices) == 1:
         return str(choices[0])
-    advice = "Ask an administrator to configure a DNS provider, with 'acme-manager dns create'."
+    advice = "Configure a DNS provider with 'acme-manager dns create' (needs administrator rights)."
     if choices:
         advice = f"Add --dns-challenge with one of: {', '.join(choices)}."
     raise InvalidInput("a wildcard needs DNS-01, but this issuer uses HTTP-01", advice)

@@ -122,9 +122,14 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "This name or issuer is not allowed",
         "Ask an administrator to allow the name or issuer for your token or team.",
         "If the response has `pending_approvals`, repeat the request once `/api/v1/approvals` shows the approval.",
+        admin_remedy="Change the restriction that the error names, or use another name or issuer.",
     ),
     errors.AccessDenied: HttpProblemKind(
-        403, "denied", "Permission denied", "Use a token that has this permission, or ask an administrator."
+        403,
+        "denied",
+        "Permission denied",
+        "Use a token that has this permission, or ask an administrator.",
+        admin_remedy="Use a token that has this permission.",
     ),
     errors.CertificateNotFound: HttpProblemKind(
         404,

@@ -42,7 +42,7 @@ from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.identities import Identities
 
-_TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams page"
+_TEAM_ADVICE = "change the team's limits on the Teams page (needs administrator rights)"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -158,8 +158,8 @@ class CertificateAuthorizer:
         if not self._is_renewal_with_new_account(requested):
             raise NameNotAllowed(
                 f"'{requested.owner}' has reached its limit of {limit} deleted certificates. Update or restore a "
-                "certificate instead, or ask an administrator to raise the team's certificate quota above "
-                f"{limit // MAX_DELETED_CERTIFICATES_QUOTA_FACTOR}",
+                "certificate instead, or raise the team's certificate quota above "
+                f"{limit // MAX_DELETED_CERTIFICATES_QUOTA_FACTOR} (needs administrator rights)",
                 requested.domain,
             )
 
@@ -210,8 +210,8 @@ class CertificateAuthorizer:
         new_names = self._filter_out_held_names(owner, issuer, [identifier.value for identifier in added])
         if new_names and not any(map(teams.is_unreadable, self.declared_teams)):
             raise NameNotAllowed(
-                f"{new_names[0]} may be protected by a team whose record can't be read: ask an administrator to save "
-                "the team that the alert names again",
+                f"{new_names[0]} may be protected by a team whose record can't be read: save "
+                "the team that the alert names again (needs administrator rights)",
                 new_names[0],
             )
 
@@ -252,8 +252,8 @@ class CertificateAuthorizer:
         if is_administrators_token and not lists_issuer_literally(caller.issuers, issuer):
             grantees = f"the token {caller.id}, or of {grantees}"
         raise NameNotAllowed(
-            f"the issuer '{issuer}' is restricted: ask an administrator to add '{issuer}' to the allowed issuers of "
-            f"{grantees}. A pattern such as '*' is not enough for a restricted issuer",
+            f"the issuer '{issuer}' is restricted: add '{issuer}' to the allowed issuers of "
+            f"{grantees} (needs administrator rights). A pattern such as '*' is not enough for a restricted issuer",
             issuer,
         )
 

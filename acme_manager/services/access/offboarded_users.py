@@ -171,7 +171,7 @@ class OffboardedUsers:
 
 def describe_unreadable_offboarding(name: str) -> str:
     """Return why a user whose record can't be read is refused."""
-    return f"the offboarding record of '{name}' can't be read: ask an administrator to restore the record from a backup"
+    return f"the offboarding record of '{name}' can't be read: restore it from a backup (needs administrator rights)"
 
 
 def _compute_key(name: str) -> str:

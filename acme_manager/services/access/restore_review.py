@@ -55,7 +55,7 @@ _MAX_LISTED_TOKENS = 1000
 _MAX_LISTED_TEAMS = 100
 _RELOAD_TIMEOUT_SECONDS = 60.0
 _COMPLETE_REVIEW_HINT = (
-    "Ask an administrator to complete the review of the restore with 'acme-manager cluster review-restore'"
+    "Complete the review of the restore with 'acme-manager cluster review-restore' (needs administrator rights)"
 )
 
 

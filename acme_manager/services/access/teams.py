@@ -184,7 +184,7 @@ class TeamStore:
 
 def describe_unreadable_team(owner: str) -> str:
     """Return why a request that depends on the limits of an unreadable team is refused."""
-    return f"the limits of the team '{owner}' can't be read: ask an administrator to save the team again"
+    return f"the limits of the team '{owner}' can't be read: save the team again (needs administrator rights)"
 
 
 def _validate_team_settings(owner: str, team: Team) -> None:

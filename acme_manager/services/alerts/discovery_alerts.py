@@ -29,7 +29,6 @@ from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_LISTED_SOURCES = 10
-_ADVICE = "Under Certificates > Discovered, replace each with a managed certificate, or ignore it."
 _KEYS_AND_TITLES = {
     HealthLevel.AT_RISK: ("{} seen elsewhere will end soon", "discovered {} will expire soon"),
     HealthLevel.OUTAGE: ("expired {} still served elsewhere", "discovered {} expired but still being served"),
@@ -122,6 +121,6 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
     return replace(
         alert,
         title=f"{len(entries):,} {alert.title.format(noun)}",
-        detail=" ".join([*sentences, _ADVICE]),
+        detail=" ".join([*sentences, alert.detail]),
         until=alert.until if reader.is_receiver else None,
     )

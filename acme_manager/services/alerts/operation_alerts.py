@@ -14,7 +14,6 @@ from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.alerts.node_state import NodeState
 
 _MAX_QUIET_PAUSE = timedelta(days=1)
-_ADVICE = "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
 
 
 async def find_paused_operations(state: NodeState) -> Iterable[Problem]:
@@ -31,8 +30,7 @@ async def find_paused_operations(state: NodeState) -> Iterable[Problem]:
                 key=f"operation {operation.id}",
                 code="operation paused",
                 severity=Severity.BAD if is_critical else Severity.WARN,
-                title=f"Bulk operation {operation.id} is paused",
-                detail=_ADVICE,
+                names=(operation.id,),
                 since=since,
                 fix=Fix(build_page_url("operation", id=operation.id)),
             )

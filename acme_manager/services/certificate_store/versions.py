@@ -166,8 +166,8 @@ class RevokedSerials(RevocationLookup):
         if self.get_key_status(key_hash) is KeyStatus.UNKNOWN:
             raise InvalidRequest(
                 "the key can't be checked, because a record of compromised keys is unreadable. Keep the certificate's "
-                "current key, let the server generate the key, or ask an administrator to repair the record that the "
-                "alert names",
+                "current key, let the server generate the key, or repair the record that the "
+                "alert names (needs administrator rights)",
                 field,
             )
 

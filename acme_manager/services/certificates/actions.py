@@ -509,7 +509,7 @@ class CertificateService(CertificateReader):
             raise Conflict(
                 f"{shorten_id(previous.key)} can't be reissued, because "
                 f"{self._state.bulk_requirements_for(previous).hold_reason}: request a new certificate after the "
-                "revocation, or ask an administrator to abort the operation"
+                "revocation, or abort the operation (needs administrator rights)"
             )
 
     def build_order_work(

@@ -155,8 +155,8 @@ class DeletionService:
         if missing_issuers:
             raise Conflict(
                 f"earlier versions of {shorten_id(id.key)} are still valid, because their issuer "
-                f"'{min(missing_issuers)}' is no longer configured. Ask an administrator to add that issuer again; the "
-                "revocation is retried hourly"
+                f"'{min(missing_issuers)}' is no longer configured. Add that issuer again "
+                "(needs administrator rights). The revocation is retried hourly"
             )
 
     async def revoke_other_serials(

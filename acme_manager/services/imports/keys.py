@@ -111,7 +111,8 @@ class ImportKeyFinder:
         except StorageDenied as error:  # permission to read the history is optional
             raise InvalidRequest(
                 "the private key is missing, and storage denies access to the earlier versions of "
-                f"{shorten_id(target.id.key)}. Add the key file, or ask an administrator to correct the Vault policy",
+                f"{shorten_id(target.id.key)}. Add the key file, or correct the Vault policy "
+                "(needs administrator rights)",
                 "files",
             ) from error
 

@@ -283,7 +283,7 @@ class PreflightChecker:
             f"{format_truncated_name_list(dict.fromkeys(entry.name for entry in shared))}"
         )
         remedy = (
-            "ask an administrator who the other owner is, and coordinate with them first: they are notified when you "
+            "coordinate with the other owner first, whose name administrators can see. That owner is notified when you "
             "submit this request"
         )
         return [PreflightResult(check="names", ok=None, detail=detail, remedy=remedy)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.health.condition import BlockingSetting, SettingsBlocker
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
@@ -56,6 +57,9 @@ def start_incident(site: Site) -> None:
 
 
 def start_incident_with_unrenewable_certificates(site: Site) -> None:
+    blocker = SettingsBlocker(BlockingSetting.DNS_CREDENTIALS, "the DNS credentials 'removed' are missing")
+    renewability = site.api.services.alerts.context.renewability
+    renewability.find_blocker = lambda certificate: blocker if certificate.dns_challenge else None
     for domain, days_left in (("a.blocked.test", 50), ("b.blocked.test", 50), ("expired.other.test", -1)):
         publish_certificate(site, "alice", domain, days_left, dns_challenge="removed")
     start_incident(site)

@@ -157,3 +157,18 @@ async def test_all_matches_of_a_search_have_the_same_actions_as_selected_rows(tm
         assert "Select all 3 matches" in await read_page(scene, "certificates?q=match&limit=1")
         form = (await read_page(scene, "certificates?q=match&limit=1&select_all=yes")).partition('id="all-matches"')[2]
         assert all(text in form for text in (*serials, "Renew", "Replace", "Edit labels", "Change owner", "Revoke"))
+
+
+async def test_corrected_request_through_the_api_ends_its_alert(tmp_path, monkeypatch):
+    async def refuse(_step):
+        raise IssuanceFailed("the CA refuses")
+
+    async with open_scene(tmp_path) as scene:
+        caller = Caller(scene, Principal.PLAIN_TOKEN)
+        request = {"issuer": "test", "name": "corrected"}
+        with monkeypatch.context() as patch:
+            patch.setattr(scene.world.ca, "_before", refuse)
+            await caller.send("POST", "/certificate", {**request, "domain": "tpyo.shop.example"}, 500)
+        assert len(await caller.get("/alerts?q=refuses")) == 1
+        await caller.send("POST", "/certificate", {**request, "domain": "typo.shop.example"}, 201)
+        assert await caller.get("/alerts?q=refuses") == []
