@@ -82,7 +82,7 @@ def download_certificate(
         _save_pem_files(session, reference, Path(output or ""), yes=options["yes"])
         return
     if to_standard_output:
-        end_if_dry_run(session, f"Print the part '{part}' of {reference.id}")
+        end_if_dry_run(session, f"Print the part '{part}' of {reference.label}")
     else:
         _confirm_overwrite(session, {Path(output or ""): part}, yes=options["yes"])
     password = ""
@@ -204,7 +204,7 @@ def _fetch_private_key(session: Session, reference: CertificateRef) -> bytes:
     key, _ = fetch_pair(client, reference)
     if not key:
         raise CliError(
-            f"the server has no private key for {reference.id}", "The key is on the host that created the CSR."
+            f"the server has no private key for {reference.label}", "The key is on the host that created the CSR."
         )
     return key
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from pathlib import Path
 
 import click
 from structlog.testing import capture_logs
@@ -90,7 +89,7 @@ async def test_unclear_owner_changes_nothing():
         assert cli.scene.snapshot() == before
 
 
-async def test_sole_owner_is_never_needed_or_mentioned():
+async def test_sole_owner_is_never_needed_or_mentioned(tmp_path):
     with capture_logs():
         async with open_server() as server:
             environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
@@ -106,7 +105,7 @@ async def test_sole_owner_is_never_needed_or_mentioned():
             assert "Issued www.example.com," in await run("certificate request www.example.com --issuer test")
             csr = await run("certificate csr shop.example.com")
             assert await run("certificate csr shop.example.com") == csr
-            Path("shop.crt").write_bytes(sign_csr(csr) + CA_BUNDLE)
+            (tmp_path / "shop.crt").write_bytes(sign_csr(csr) + CA_BUNDLE)
             undo = (await run("certificate delete www.example.com --yes")).partition("run: acme-manager ")[2]
             for line in (
                 "certificate list-deleted",
@@ -121,7 +120,7 @@ async def test_sole_owner_is_never_needed_or_mentioned():
                 "certificate show www.example.com",
                 "token create ci --scope read",
                 "token show ci",
-                "endpoint add 127.0.0.1:1 --server-name www.example.com --certificate www.example.com --agent gateway --no-wait",
+                "endpoint add 127.0.0.1:1 --server-name www.example.com --certificate www.example.com --agent vm",
                 "endpoint show 127.0.0.1:1",
                 "certificate revoke www.example.com --dry-run",
                 *(f"{group} list" for group in ("certificate", "token", "endpoint", "host", "alert", "audit")),

@@ -66,7 +66,7 @@ async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch
         runner = AgentRunner.from_flags(flags, {}, CollectorRegistry())
         for networks, expected in (
             ("", "Not verified"),
-            ("", "Checks start only if that host belongs to 'alice'"),
+            ("", "Checks start only if that host is among the hosts"),
             ("127.0.0.2", "outside the allowed"),
             ("127.0.0.1", "Healthy"),
         ):
