@@ -211,6 +211,7 @@ TEAM = RecordKind("teams/{owner}", OnRestore.KEEP)  # an owner's limits and memb
 UNREVOKED = RecordKind("unrevoked/{certificate}/{serial}", OnRestore.REVERT)
 USAGE = RecordKind("usage/{shard}", OnRestore.REVERT)  # the last downloads of certificates and uses of tokens
 USAGE_START = RecordKind("usage-start", OnRestore.REVERT)  # the time since which USAGE has no gap
+USERS = RecordKind("users", OnRestore.KEEP)  # all invited users, with the hashes of their API keys
 
 
 def list_record_kinds(*behaviors: OnRestore) -> list[RecordKind]:

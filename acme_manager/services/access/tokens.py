@@ -66,6 +66,7 @@ from acme_manager.services.access.token_validation import (
     parse_renewal_period,
 )
 from acme_manager.services.access.token_writer import TokenPathListing, TokenWriter, is_same_token
+from acme_manager.services.access.users import UserDirectory, parse_user_id
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.identities import Identities
 from acme_manager.storage import keys
@@ -100,6 +101,7 @@ class Tokens:
         self._cluster = deps.ring
         self._owners = owners
         self._users = users
+        self._invited_users = UserDirectory(deps)
         self._identities = Identities(deps)
         self._teams = deps.collections.open(TEAMS, deps.state.teams)
         self._settings = deps.context.settings
@@ -532,6 +534,9 @@ class Tokens:
             # The hash of an empty key, as in the Go version's guide, must not admit everybody.
             if any(secret_matches_hash(variant, key.hash) for variant in variants if variant.strip()):
                 return key
+        user_key = self._invited_users.get_api_key(parse_user_id(text))
+        if user_key is not None and secret_matches_hash(clean_pasted_secret(text), user_key.hash):
+            return user_key
         raise NotAuthenticated("API Key not valid")
 
     def is_credential(self, text: str) -> bool:

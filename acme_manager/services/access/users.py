@@ -1,0 +1,159 @@
+"""Declares the invited users, and tells on any node which of their personal admin API keys are valid."""
+
+from __future__ import annotations
+
+import enum
+import re
+from datetime import datetime, timedelta
+
+import msgspec
+
+from acme_manager.config.model import ApiKey
+from acme_manager.domain.access.origin import Person
+from acme_manager.domain.access.session import LoginSession
+from acme_manager.domain.access.token import clean_pasted_secret, generate_token_secret
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.relations import STANDALONE
+from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import Grouped
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.storage import keys
+
+LINK_LIFETIME = timedelta(days=3)
+_USER_KEY = re.compile(r"user_([0-9a-f]{8,64})_[\w-]{43}")
+
+
+class UserRole(enum.StrEnum):
+    """The role of an invited user. A viewer has the permissions of a read-only admin API key."""
+
+    ADMINISTRATOR = "administrator"
+    VIEWER = "viewer"
+
+
+class InvitationLink(msgspec.Struct, frozen=True, kw_only=True):
+    """An unused link. It works only while the credential in `inviter_login` is valid."""
+
+    code_hash: str
+    inviter_login: LoginSession
+
+
+class User(msgspec.Struct, frozen=True, kw_only=True):
+    """A person who has either a `link`, or the API key for which the link was exchanged.
+
+    `invited_at` and `invited_by` describe the latest link. `root_inviter` is the configured API key or the SSO user
+    with whom the chain of invitations began. Both inviters are named as in the audit log.
+    """
+
+    uid: str
+    name: str
+    role: UserRole
+    invited_at: datetime
+    invited_by: str
+    root_inviter: str
+    link: InvitationLink | None = None
+    key_hash: str = ""
+
+    @property
+    def person(self) -> Person:
+        """The user in access reviews."""
+        return Person(self.name, has_api_key=True)
+
+    @property
+    def ref(self) -> Ref:
+        """The user as the subject of an audit entry."""
+        return Ref(kind=ObjectKind.USER, name=self.name, uid=self.uid)
+
+    @property
+    def link_expires_at(self) -> datetime:
+        """The expiry of the latest link."""
+        return self.invited_at + LINK_LIFETIME
+
+
+# By UID. All users share one record, so that the check for a duplicate name is atomic.
+USERS = Declaration[User](
+    kind=keys.USERS,
+    title="Users",
+    entry_type=User,
+    layout=Grouped(),
+    sharing=ShareValues("user/"),
+    retention=Retention("Until the user is removed"),
+    references=STANDALONE,
+    first_format=formats.USERS,
+    label=lambda _uid, user: user.name,
+)
+
+
+def generate_user_key(uid: str) -> str:
+    """Return a new API key. It contains the UID, so that a node knows which record to confirm."""
+    return f"user_{uid}_{generate_token_secret()}"
+
+
+def parse_user_id(api_key: str) -> str:
+    """Return the UID in a user's API key; empty for any other text."""
+    match = _USER_KEY.fullmatch(clean_pasted_secret(api_key))
+    return match[1] if match else ""
+
+
+class UserDirectory:
+    """Reads this node's copy of the users. `AccessFreshness.confirm_user` makes sure that the copy is current."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self.collection = deps.collections.open(USERS)
+        self._reviews = deps.collections.open(RESTORE_REVIEWS)
+
+    def list_users(self) -> list[User]:
+        """Return all users, sorted by name. Raises StillStarting."""
+        self.collection.require_loaded()
+        return sorted(self.collection.table.records(), key=lambda user: user.name.casefold())
+
+    def find_actor(self, actor_name: str) -> User | None:
+        """Return the user whom the audit log shows with this name."""
+        return next((user for user in self.collection.table.records() if user.person.has_actor_name(actor_name)), None)
+
+    def get_root_inviter(self, actor_name: str) -> str:
+        """Return who may control an identity by having used its invitation link. By default, that is the identity."""
+        user = self.find_actor(actor_name)
+        return user.root_inviter if user else actor_name
+
+    def list_related(self, person: Person) -> list[User]:
+        """Return the other users that a person may control: namesakes, and direct and indirect invitees."""
+        users = [user for user in self.list_users() if not person.has_actor_name(user.person.actor_name)]
+        invitees = dict[str, list[User]]()
+        for user in users:
+            for inviter in (user.invited_by, user.root_inviter):
+                invitees.setdefault(inviter.casefold(), []).append(user)
+        related = {user.uid for user in users if user.name.casefold() == person.name.casefold()}
+        inviters = [person]
+        while inviters:
+            for user in invitees.pop(inviters.pop().actor_name.casefold(), ()):
+                related.add(user.uid)
+                inviters.append(user.person)
+        return [user for user in users if user.uid in related]
+
+    def get_api_key(self, uid: str) -> ApiKey | None:
+        """Return a user's API key, if the user has a valid key."""
+        user = self.collection.table.get(uid)
+        if user is None or not user.key_hash or self.is_suspended(user):
+            return None
+        return ApiKey(hash=user.key_hash, purpose=user.name, read_only=user.role is UserRole.VIEWER)
+
+    def is_invited_before_restore(self, user: User) -> bool:
+        """Return True if a user's link or key is older than a restore whose review is open."""
+        review = self._reviews.table.get(REVIEW_KEY)
+        return review is not None and user.invited_at <= review.restored_at
+
+    def is_suspended(self, user: User) -> bool:
+        """Return True if the open review of a restore lists the user, who could otherwise complete that review."""
+        review = self._reviews.table.get(REVIEW_KEY)
+        if review is None or not self.is_invited_before_restore(user):
+            return False
+        groups = (group for group in review.entries if group.kind == USERS.title)
+        return any(group.omitted or user.name in group.names for group in groups)
+
+    async def matches_storage(self, uid: str) -> bool:
+        """Return True if storage has the same record of a user as this node. Raises the errors of storage."""
+        if await self._reviews.stored.read(REVIEW_KEY) != self._reviews.table.get(REVIEW_KEY):
+            return False
+        return await self.collection.stored.read(uid) == self.collection.table.get(uid)

@@ -1,0 +1,19 @@
+from acme_manager.domain.access.session import build_api_key_login
+from acme_manager.services.access.users import USERS, InvitationLink, User, UserRole
+from tests.unit.services.collections.harness import Sample
+from tests.unit.services.world import NOW
+
+
+def make_user(uid: str, number: int) -> User:
+    return User(
+        uid=uid,
+        name=uid,
+        role=UserRole.VIEWER,
+        invited_at=NOW,
+        invited_by="API key",
+        root_inviter="API key",
+        link=InvitationLink(code_hash=str(number), inviter_login=build_api_key_login("hash", NOW)),
+    )
+
+
+SAMPLES = [Sample(USERS, make_user)]
