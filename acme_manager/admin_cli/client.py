@@ -179,7 +179,7 @@ class ApiClient:
             self._connection.close()
             self._connection = None
 
-    def _build_headers(self, *, has_body: bool) -> dict[str, str]:
+    def _build_credential_headers(self) -> dict[str, str]:
         secret = self.context.api_key or self.context.token
         if not secret:
             raise NoAccess(
@@ -188,7 +188,10 @@ class ApiClient:
             )
         if not secret.isprintable():
             raise InvalidInput("the API key or token contains a line break or an invisible character", "Copy it again.")
-        headers = {"X-API-Key": secret} if self.is_admin else {"Authorization": f"Bearer {secret}"}
+        return {"X-API-Key": secret} if self.is_admin else {"Authorization": f"Bearer {secret}"}
+
+    def _build_headers(self, *, has_body: bool) -> dict[str, str]:
+        headers = self._build_credential_headers()
         headers["Accept"] = "application/json"
         headers["User-Agent"] = f"acme-manager/{__version__}"
         if has_body:
@@ -288,3 +291,10 @@ def _build_response_error(response: Response, server_url: str) -> CliError:
         )
     retry_after = response.headers.get("retry-after", "")
     return ApiError(response.status, problem, server_url=server_url, retry_after=retry_after)
+
+
+class AnonymousClient(ApiClient):
+    """Sends requests without credentials."""
+
+    def _build_credential_headers(self) -> dict[str, str]:
+        return {}

@@ -25,7 +25,7 @@ from acme_manager.api import (
     status,
     swagger,
 )
-from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens
+from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens, users
 from acme_manager.api.certificates import (
     deleted,
     imports,
@@ -81,6 +81,7 @@ API_BLUEPRINTS = (
     tokens.routes,
     teams.routes,
     offboarding.routes,
+    users.routes,
     restore_review.routes,
     notifications.routes,
     get_started.routes,

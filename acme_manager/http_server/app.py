@@ -43,6 +43,7 @@ from acme_manager.http_server.middleware import (
 )
 from acme_manager.http_server.requests.auth import (
     confirm_bearer_token,
+    confirm_user_key,
     decode_utf8_header,
     has_bearer_authorization,
     parse_bearer_token,
@@ -263,6 +264,8 @@ class ApiApplication(QuartTrio):
             await self._services.issuer_settings.store.wait_until_current()
         if has_bearer_authorization() and not always_runs_on_leader(handler):
             await confirm_bearer_token()
+        if "X-API-Key" in request.headers and not always_runs_on_leader(handler):
+            await confirm_user_key()
         run_handler = partial(super().dispatch_request, *context)
         if needs_state and request.method in {"GET", "HEAD"}:
             return await read_confirming_absence(run_handler)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Sequence
 from shlex import quote
@@ -16,10 +17,17 @@ from acme_manager.domain.hosts.service_snippets import CLIENT_CERT_FILE, CLIENT_
 from acme_manager.errors import (
     InvalidRequest,
 )
-from acme_manager.http_server.requests.request import ApiRequest, current_request, current_services
+from acme_manager.http_server.requests.request import (
+    CLIENT_HOST_HEADER,
+    HOP_HEADER,
+    ApiRequest,
+    current_request,
+    current_services,
+)
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.no_proxy import is_loopback
 
+_HOST_AND_PORT = re.compile(r"[\w.:\[\]-]+")
 TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
 
 
@@ -58,7 +66,9 @@ def get_public_server_url() -> str:
     """
     request = current_request()
     scheme = "https" if is_browser_using_tls(request) else "http"
-    return current_services().settings.config.ui.external_url or f"{scheme}://{request.host}"
+    client_host = request.headers.get(CLIENT_HOST_HEADER, "") if HOP_HEADER in request.headers else ""
+    host = client_host if _HOST_AND_PORT.fullmatch(client_host) else request.host
+    return current_services().settings.config.ui.external_url or f"{scheme}://{host}"
 
 
 def get_server_key_pin() -> str:

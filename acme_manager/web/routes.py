@@ -17,7 +17,7 @@ from acme_manager.web import (
     private_ca,
     search,
 )
-from acme_manager.web.access import approvals, login, offboarding, restore_review, teams, token_list, tokens
+from acme_manager.web.access import approvals, login, offboarding, restore_review, teams, token_list, tokens, users
 from acme_manager.web.audit import log
 from acme_manager.web.certificates import deleted, details, forms, imports, key_compromise, table
 from acme_manager.web.hosts import install_scripts, management
@@ -42,6 +42,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     tokens.routes,
     teams.routes,
     offboarding.routes,
+    users.routes,
     restore_review.routes,
     approvals.routes,
     acme_server.routes,

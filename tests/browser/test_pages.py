@@ -204,7 +204,15 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
     private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
     in_tour = {"login", "certificate-pkcs12", "cluster-forget", "acme-client-refuse", "token-limit", "install-commands"}
     in_tour |= {"certificate-import", "certificate-automate", "csr-create", "csr", "csrs"}
-    in_tour |= {"alert-silence", "offboarding", "user-offboard", "access-review", "restore-review"}
+    in_tour |= {
+        "alert-silence",
+        "offboarding",
+        "user-offboard",
+        "access-review",
+        "restore-review",
+        "users",
+        "invitation",
+    }
     in_tour |= {"issuer-edit", "issuer-delete", "dns-credentials-edit", "dns-credentials-delete"}
     assert list_page_paths() - checked == {*in_tour, *private_ca}
 

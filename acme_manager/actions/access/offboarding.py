@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.access.users import require_acting_administrator
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.audit.subjects import AuditSubject
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -25,7 +26,7 @@ class AccessReviewQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/access-review`. Give exactly one parameter."""
 
     user: Annotated[str, Meta(description="The username of an SSO user")] = ""
-    api_key: Annotated[str, Meta(description="The name (`purpose`) of an admin API key, never the key itself")] = ""
+    api_key: Annotated[str, Meta(description="The name of an invited user or admin API key, never the key")] = ""
     token: Annotated[str, Meta(description="The ID of a token, which may have been revoked")] = ""
     team: Annotated[str, Meta(description="An owner, whose team may have been deleted")] = ""
 
@@ -39,6 +40,9 @@ def parse_person(user: str, api_key: str) -> Person:
     if len(name) > _MAX_NAME_CHARACTERS or not name.isprintable():
         raise InvalidRequest(f"'{field}' must have at most {_MAX_NAME_CHARACTERS} printable characters", field)
     current_services().access.tokens.reject_embedded_credentials(name, field)
+    invited_user = current_services().access.users.directory.find_actor(Person(name, has_api_key=True).actor_name)
+    if invited_user is not None and current_services().settings.config.ui.oidc is None:  # no SSO user can be meant
+        return invited_user.person
     return Person(name, has_api_key=field == "api_key")
 
 
@@ -63,8 +67,9 @@ async def offboard_person(
     """Offboard a person, with an audit entry for each credential. Raises the errors of `Offboarding.offboard`."""
     request = current_request()
     services = current_services()
-    request.set_audit_subject(Ref(kind=ObjectKind.USER, name=person.name))
-    viewer.require_admin()
+    user = services.access.users.directory.find_actor(person.actor_name)
+    request.set_audit_subject(user.ref if user else Ref(kind=ObjectKind.USER, name=person.name))
+    administrator = require_acting_administrator(viewer)
     try:
         decision = InUseDecision(in_use or InUseDecision.REFUSE)
     except ValueError:
@@ -85,7 +90,12 @@ async def offboard_person(
     await services.activity.host_records.load_reports()
     await services.access.freshness.catch_up_with_storage()
     offboarding_request = OffboardingRequest(
-        person=person, successor=viewer.origin, hand_over=hand_over, in_use=decision, force=force
+        person=person,
+        successor=viewer.origin,
+        administrator=administrator,
+        hand_over=hand_over,
+        in_use=decision,
+        force=force,
     )
     result = await services.access.offboarding.offboard(offboarding_request, record_step)
     request.set_audit_detail(f"ended: {len(result.ended)}; handed over: {len(result.handed_over)}")

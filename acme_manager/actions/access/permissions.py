@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.access.origin import CredentialOrigin
-from acme_manager.domain.access.session import LoginMethod, LoginSession
+from acme_manager.domain.access.session import LoginMethod, LoginSession, build_api_key_login
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH, CertificateId
 from acme_manager.errors import AdministratorsOnly, CertificateNotFound, MissingScope, NotAuthenticated, ReadOnlyRole
@@ -20,6 +21,7 @@ from acme_manager.http_server.requests.auth import (
     require_api_key,
 )
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.access.users import get_key_user_id
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -68,6 +70,14 @@ class Viewer:
         if self.token is not None:
             return f"token {self.token.id}"
         return f"oidc {self.name}" if self.session and self.session.proof is LoginMethod.OIDC else "API key"
+
+    @property
+    def login(self) -> LoginSession | None:
+        """The session, or a stand-in for the API key in the request, with which the access can be checked later."""
+        if self.api_key is None:
+            return self.session
+        login = build_api_key_login(self.api_key.hash, current_services().clock.now())
+        return replace(login, admin=self.admin, auditor=self.auditor, user_id=get_key_user_id(self.api_key))
 
     @property
     def origin(self) -> CredentialOrigin:

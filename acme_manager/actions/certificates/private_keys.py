@@ -11,6 +11,7 @@ from acme_manager.domain.audit.certificates import build_fingerprint_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle, export_stored_certificate_as_pkcs12
 from acme_manager.errors import AccessDenied, InvalidRequest, NotAuthenticated
+from acme_manager.http_server.requests.auth import confirm_user_key
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.downloads import make_certificate_download
 from acme_manager.services.audit.context import store_audit_intent
@@ -66,6 +67,7 @@ async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -
     elif viewer.token is not None:
         await services.access.freshness.confirm_token(viewer.token.id, strict=True)
     else:
+        await confirm_user_key(strict=True)
         viewer = authenticate_api_caller()
     if viewer.token is not None:
         viewer = Viewer.from_token(services.access.tokens.require_same_secret(viewer.token))

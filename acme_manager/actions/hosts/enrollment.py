@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.access.session import build_api_key_login
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -73,10 +72,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     current_services().certificates.authorization.authorize_certificate(
         viewer.get_acting_token(certificate.owner), certificate
     )
-    login = viewer.session
-    if viewer.api_key is not None:
-        login = build_api_key_login(viewer.api_key.hash, current_services().clock.now())
-    creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=login)
+    creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
     code, expires = await current_services().access.host_enrollment.create_enrollment_code(certificate, creator)
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
 

@@ -63,6 +63,11 @@ def print_access_review(review: JsonObject) -> None:
         review.get("changed_settings", []),  # earlier servers don't send the field
         {"Kind": "kind", "Name": "name"},
     )
+    print_section(
+        "Users whom the person invited, or with the same name. Their keys stay valid: remove or reinvite them",
+        [{"name": name} for name in review.get("related_users", [])],  # earlier servers don't send the field
+        {"User": "name"},
+    )
     if not review["history_complete"]:
         since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from acme_manager.admin_cli.client import AnonymousClient
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.context import describe_identity
 from acme_manager.admin_cli.connection import Connection, UntrustedServer
@@ -29,6 +30,7 @@ from acme_manager.admin_cli.text import format_time_with_distance
 from acme_manager.no_proxy import is_local_host
 
 _OVERRIDING_VARIABLES = (CONTEXT_VARIABLE, "ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
+_INVITATION_PATH = "/ui/invitation?code="
 _FILE = click.Path(readable=False)
 
 
@@ -56,6 +58,8 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
     certificate, the command shows the server's public key pin, and asks whether to trust that key. For a host name
     without https:// and without a port, the command tries port 443, and then port 8989.
 
+    If you have an invitation link, enter the link as the secret. The command then shows your new API key once.
+
     The server and the secret are saved as the current context, in a file that only you can read. --context names the
     context. A context can have both an admin API key and an API token: log in once with each. The token is then used
     for requesting certificates without --owner, and for private keys.
@@ -63,11 +67,10 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
     store = ContextStore()
     context = _apply_tls_options(_select_context_for_login(store, url, session.context_name), tls_options)
     context = _establish_trust(context, may_ask=not (tls_options["pinned_key"] or tls_options["ca_file"]))
-    for server_url in context.urls:
-        parts = urlsplit(server_url)
-        if parts.scheme == "http" and not is_local_host(parts.hostname or ""):
-            print_note(f"Warning: {server_url} has no TLS, so your secret is sent unencrypted.", "yellow")
+    _warn_about_missing_tls(context)
     secret = read_secret("Admin API key or API token", secret_file, "--secret-file").removeprefix("Bearer ")
+    if _INVITATION_PATH in secret:
+        secret = _accept_invitation(session, context, secret)
     if _is_api_token(secret):
         context = context._replace(token=secret)
         candidate = context._replace(api_key="")
@@ -99,8 +102,29 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
             print_note(f"Warning: {variable} is set, and takes precedence over the context.", "yellow")
 
 
+def _warn_about_missing_tls(context: Context) -> None:
+    for server_url in context.urls:
+        parts = urlsplit(server_url)
+        if parts.scheme == "http" and not is_local_host(parts.hostname or ""):
+            print_note(f"Warning: {server_url} has no TLS, so your secret is sent unencrypted.", "yellow")
+
+
+def _accept_invitation(session: Session, context: Context, link: str) -> str:
+    """Exchange a link for an API key. The key is shown at once, so that a later failure can't lose the key."""
+    with closing(AnonymousClient(context, session.timeout_seconds)) as client:
+        api_key: str = client.post("/users/accept", {"code": link.partition(_INVITATION_PATH)[2]})["api_key"]
+    print_note("Save your API key, which you need for the web UI. It is shown only now:")
+    print_note(api_key)
+    return api_key
+
+
 def _resolve_server_urls(url_list: str) -> tuple[str, ...]:
     """Parse the URLs. Hosts without a scheme and port get the server's default port, if only that port is open."""
+    if _INVITATION_PATH in url_list:
+        raise InvalidInput(
+            "an invitation link is a secret, and other users can see the arguments of a command",
+            f"Run 'acme-manager login {url_list.partition(_INVITATION_PATH)[0]}', and paste the link as the secret.",
+        )
     urls = parse_server_urls(url_list, "URL")
     if re.search("[:/]", url_list) or any(map(_accepts_connection, urls)):
         return urls

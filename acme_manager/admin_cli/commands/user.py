@@ -1,8 +1,10 @@
-"""`acme-manager user`: offboarding of SSO users, and of the holders of admin API keys."""
+"""`acme-manager user`: adds and removes invited users, and offboards SSO users and holders of admin API keys."""
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any
+from urllib.parse import urlsplit
 
 import click
 
@@ -10,15 +12,25 @@ from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.admin_cli.confirmation import (
+    confirm_action,
     confirmation_options,
 )
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.options import limit_option, list_option
-from acme_manager.admin_cli.output import Columns, confirm, print_json, print_line, print_note
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.options import combine_options, limit_option, list_option
+from acme_manager.admin_cli.output import Columns, confirm, print_json, print_line, print_note, print_section
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time
+from acme_manager.no_proxy import is_local_host
 
-_COLUMNS: Columns = {
+_ROLES = click.Choice(["viewer", "administrator", "admin"])
+_ROLE_HELP = "A viewer changes nothing, and gets no private keys."
+_USER_COLUMNS: Columns = {
+    "User": "name",
+    "Role": "role",
+    "Status": lambda user: user["status"].replace("_", " "),
+    "Invited by": "invited_by",
+}
+_OFFBOARDED_COLUMNS: Columns = {
     "User": "name",
     "Offboarded": lambda user: format_time(user["offboarded_at"]),
     "By": "offboarded_by",
@@ -26,16 +38,103 @@ _COLUMNS: Columns = {
 
 group = Group(
     "user",
-    help="""Offboard people who leave.
+    help="""Add colleagues, and remove people who leave.
 
-    NAME is a username of single sign-on. These commands need an admin API key.
+    These commands need an admin API key.
     """,
     examples="""
-    acme-manager user offboard anna --dry-run
+    acme-manager user add anna --role viewer
     acme-manager user list
+    acme-manager user remove anna
     """,
 )
 _name_argument = click.argument("name", metavar="NAME")
+_hand_over_options = combine_options(
+    list_option("--hand-over", metavar="ID", help="Keep this token or ACME account working, with you as its creator."),
+    click.option(
+        "--in-use",
+        type=click.Choice(["hand-over", "end"]),
+        help="What happens to the other credentials that are in use.",
+    ),
+)
+
+
+@group.command(
+    "add",
+    examples="""
+    acme-manager user add anna
+    acme-manager user add ben@example.com --role administrator
+    """,
+)
+@_name_argument
+@click.option("--role", type=_ROLES, default="viewer", show_default=True, help=_ROLE_HELP)
+@click.pass_obj
+def add_user(session: Session, name: str, role: str) -> None:
+    """Add a colleague, and print an invitation link.
+
+    The link works once, and gives the colleague a personal API key for the web UI and for this program.
+    """
+    _print_invitation(session, session.admin_client.post("/users", {"name": name, "role": _expand_role(role)}))
+
+
+@group.command("update", examples="acme-manager user update anna --role administrator")
+@_name_argument
+@click.option("--role", type=_ROLES, required=True, help=_ROLE_HELP)
+@click.pass_obj
+def update_user(session: Session, name: str, role: str) -> None:
+    """Change a user's role. Tokens that the user has created stay valid."""
+    user = session.admin_client.put(f"/users/{_find_user(session, name)['id']}/role", {"role": _expand_role(role)})
+    session.print_result(user, f"{user['name']} now has the role {user['role']}.")
+
+
+@group.command("reinvite", examples="acme-manager user reinvite anna")
+@_name_argument
+@confirmation_options
+@click.pass_obj
+def reinvite_user(session: Session, name: str, yes: bool) -> None:
+    """Replace a lost key or an expired link with a new link."""
+    user = _find_user(session, name)
+    confirm_action(session, f"Revoke the API key or link of {user['name']}, and create a new link", yes=yes)
+    _print_invitation(session, session.admin_client.post(f"/users/{user['id']}/reinvite"))
+
+
+@group.command("remove", examples="acme-manager user remove anna")
+@_name_argument
+@_hand_over_options
+@confirmation_options
+@click.pass_context
+def remove_user(ctx: click.Context, /, name: str, **options: Any) -> None:
+    """Remove an invited user, and end the credentials that the user has obtained.
+
+    The command first shows these credentials. Certificates stay valid.
+    """
+    ctx.invoke(offboard_user, name=_find_user(ctx.obj, name)["name"], key_holder=True, force=False, **options)
+
+
+def _expand_role(role: str) -> str:
+    return "administrator" if role == "admin" else role
+
+
+def _find_user(session: Session, name: str) -> JsonObject:
+    users: list[JsonObject] = session.admin_client.get("/users")
+    for user in users:
+        if name.casefold() in {user["name"].casefold(), user["id"]}:
+            return user
+    raise CliError(
+        f"there is no invited user '{name}'",
+        "Run 'acme-manager user list'. For SSO users and the keys in config.yml, use 'acme-manager user offboard'.",
+    )
+
+
+def _print_invitation(session: Session, invitation: JsonObject) -> None:
+    if session.json:
+        print_json(invitation)
+        return
+    user = invitation["user"]
+    print_note(f"Send this link to {user['name']} ({user['role']}). It works once, and expires after three days:")
+    print_line(invitation["link"])
+    if is_local_host(urlsplit(invitation["link"]).hostname or ""):
+        print_note("The link's address works only on this machine. Replace it with the server's name.", "yellow")
 
 
 @group.command(
@@ -48,10 +147,7 @@ _name_argument = click.argument("name", metavar="NAME")
 )
 @_name_argument
 @click.option("--key-holder", is_flag=True, help="NAME is the name of an admin API key that you have removed.")
-@list_option("--hand-over", metavar="ID", help="Keep this token or ACME account working, with you as its creator.")
-@click.option(
-    "--in-use", type=click.Choice(["hand-over", "end"]), help="What happens to the other credentials that are in use."
-)
+@_hand_over_options
 @click.option("--force", is_flag=True, help="Offboard a person of whom the server has no record.")
 @confirmation_options
 @click.pass_obj
@@ -110,12 +206,28 @@ def _print_result(name: str, result: JsonObject) -> None:
 
 
 @group.command("list", examples="acme-manager user list")
+@click.option("--current", is_flag=True, help="List only the invited users, also with --json.")
 @limit_option
 @click.pass_obj
-def list_users(session: Session, limit: int | None) -> None:
-    """List the offboarded users."""
-    users = session.admin_client.get_all("/users/offboarded", limit=limit)
-    session.print_list(users, _COLUMNS, empty="Nobody has been offboarded.")
+def list_users(session: Session, current: bool, limit: int | None) -> None:
+    """List the invited users, and the offboarded SSO users.
+
+    With --json, the list has only the offboarded users, unless you add --current.
+    """
+    client = session.admin_client
+    offboarded = [] if current else client.get_all("/users/offboarded", limit=limit)
+    if session.json and not current:
+        print_json(offboarded)
+        print_note("These are the offboarded SSO users. For the invited users, add --current.")
+        return
+    try:
+        users = client.get("/users")
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        users = []  # earlier servers have no invited users
+    session.print_list(users[:limit], _USER_COLUMNS, empty="Nobody is invited. Run: acme-manager user add NAME")
+    print_section("Offboarded SSO users", offboarded, _OFFBOARDED_COLUMNS)
 
 
 @group.command("readmit", examples="acme-manager user readmit anna")

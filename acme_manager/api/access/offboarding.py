@@ -103,6 +103,8 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: the IDs of tokens that a person may also know. Either an earlier release did not record
       who obtained the token or one of its ACME accounts, or the token's owner has the person's name.
+    - `related_users`: the invited users whom a person has invited, also indirectly, or who have the person's name. The
+      person may have their API keys. An offboarding ends only the unused links that the person has created.
     - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
     - `history_since`: the time of the oldest audit entry that was searched.
@@ -116,6 +118,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     pending_csrs: CertificateIdList
     deleted_certificates: CertificateIdList
     unattributed_tokens: list[str]
+    related_users: list[str]
     changed_settings: list[ChangedSetting]
     history_complete: bool
     history_since: str | None
@@ -126,7 +129,8 @@ class OffboardingParams:
     """The body of POST `/api/v1/users/offboard`.
 
     - `user`: the username of an SSO user.
-    - `api_key`: instead of `user`, the name of an admin API key that you have removed from the configuration.
+    - `api_key`: instead of `user`, the name of an invited user, who is then removed, or of an admin API key that you
+      have removed from the configuration.
     - `hand_over`: the IDs of the tokens and ACME accounts that keep working, with you as their creator.
     - `in_use`: `hand_over` or `end`, for the other credentials that are in use, or whose usage is unknown. By default,
       they cause status 409.
@@ -305,6 +309,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         pending_csrs=_list_certificate_ids(review.pending_csrs),
         deleted_certificates=_list_certificate_ids(review.deleted_certificates),
         unattributed_tokens=[token.id for token in review.unattributed_tokens],
+        related_users=[user.name for user in review.related_users],
         changed_settings=[
             ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
         ],

@@ -115,6 +115,7 @@ class LoginSession(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # for display, and for the audit log
     ends: datetime  # aware, whole seconds
     token_id: str = ""
+    user_id: str = ""  # if the API key belongs to an invited user
     admin: bool = False
     auditor: bool = False  # sees what administrators see; earlier releases treat it as an owner without certificates
     owner: str = ""

@@ -109,6 +109,10 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "token.bind": AuditActionDescription("Changed the certificates of a host token", _TOKEN, "the certificates"),
     REFUSED_TOKEN_ACTION: AuditActionDescription("Tried to use an invalid token", _TOKEN, "the method and the path"),
     "token.acme_key": AuditActionDescription("Viewed EAB credentials", _TOKEN),
+    "user.add": AuditActionDescription("Added a user", "name of the user", "the role"),
+    "user.accept": AuditActionDescription("Accepted an invitation", "name of the user"),
+    "user.update": AuditActionDescription("Changed the role of a user", "name of the user", "the new role"),
+    "user.reinvite": AuditActionDescription("Created a new link for a user", "name of the user"),
     "user.offboard": AuditActionDescription(
         "Offboarded a user", "name of the user or API key", "the number of credentials that ended or were handed over"
     ),

@@ -47,6 +47,7 @@ _ACTIONS_BY_COMMAND = {
     "team.delete": ("team.remove",),
     "team.update": ("team.change",),
     "token.update": ("token.replace", "token.allow_renewal", "token.limit"),
+    "user.remove": ("user.offboard",),
 }
 
 

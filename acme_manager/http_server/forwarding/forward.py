@@ -66,6 +66,7 @@ from acme_manager.http_server.responses.problems import build_problem_response
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.errors import find_certificate_verification_error
 from acme_manager.ports.cluster import Cluster
+from acme_manager.services.access.users import parse_user_id
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.runtime.readiness import HealthResults
@@ -291,8 +292,10 @@ class LeaderForwarder:
             request, url, body, {HOP_HEADER: self._cluster.name, DEADLINE_HEADER: seconds_left}
         )
         api_key = request.headers.get("X-API-Key", "")
-        key_accepted = bool(api_key) and _is_valid_api_key(api_key)
-        if api_key and not key_accepted:
+        # Only the leader judges the key of an invited user, because this node's copy may be outdated.
+        needs_configured_key = bool(api_key) and not parse_user_id(decode_utf8_header(api_key))
+        key_accepted = needs_configured_key and _is_valid_api_key(api_key)
+        if needs_configured_key and not key_accepted:
             # The leader may still have a key that this node's configuration has dropped. With a random key in its
             # place, the leader refuses the request, and counts and audits it like any other wrong key.
             outgoing.headers["X-API-Key"] = secrets.token_urlsafe()

@@ -13,7 +13,7 @@ from werkzeug.datastructures import Headers
 
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE, NotLeader, OutcomeUnknown
-from acme_manager.http_server.requests.request import INTERNAL_HEADER_PREFIX, ApiRequest
+from acme_manager.http_server.requests.request import CLIENT_HOST_HEADER, INTERNAL_HEADER_PREFIX, ApiRequest
 from acme_manager.net.errors import iter_error_chain
 
 _ERRORS_BEFORE_SENDING = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
@@ -75,6 +75,7 @@ def build_forwarded_request(
     added_headers = {
         "X-Request-ID": request.request_id,
         "X-Forwarded-For": ", ".join(client_addresses),
+        CLIENT_HOST_HEADER: request.host,
         **extra_headers,
     }
     headers = [(b"Host", url.netloc), (b"Content-Length", b"%d" % len(body)), *headers]

@@ -25,6 +25,7 @@ from acme_manager.http_server.requests.request import (
     describe_client_address,
     get_throttling_source,
 )
+from acme_manager.services.access.users import parse_user_id
 
 _log = structlog.get_logger(__name__)
 RouteHandler = Callable[..., Awaitable[Response]]
@@ -105,6 +106,12 @@ async def confirm_bearer_token() -> None:
         request.token_check_error = error
 
 
+async def confirm_user_key(*, strict: bool = False) -> None:
+    """If the request has an invited user's API key, make sure that the user is current. Raises StateNotCurrent."""
+    user_id = parse_user_id(decode_utf8_header(current_request().headers.get("X-API-Key", "")))
+    await current_services().access.freshness.confirm_user(user_id, strict=strict)
+
+
 def authenticate_bearer(bearer: str) -> Token:
     """Return the token of the request's bearer value. Raises NotAuthenticated, and Unavailable if that is uncertain."""
     error = current_request().token_check_error
@@ -126,11 +133,15 @@ def note_refused_token(bearer: str) -> None:
 
 
 def require_unchanged_token() -> None:
-    """Raise NotAuthenticated or Conflict if the caller's token has changed since the caller was authenticated.
+    """Raise NotAuthenticated or Conflict if the caller's token or API key has changed since the authentication.
 
     Otherwise, a client could keep its rights beyond a revocation by sending its request body slowly.
     """
-    token = current_request().token
+    request = current_request()
+    sent_key = request.headers.get("X-API-Key", "")
+    if sent_key and request.is_from_admin and authenticate_api_key(sent_key).read_only:
+        raise ReadOnlyRole
+    token = request.token
     if token is None:
         return
     current_token = current_services().access.tokens.require_same_secret(token)

@@ -36,6 +36,7 @@ PATHS_WITHOUT_TLS = (
 )
 INTERNAL_HEADER_PREFIX = "X-Acme-Manager-"
 HOP_HEADER = INTERNAL_HEADER_PREFIX + "Hop"  # the node that has forwarded a request
+CLIENT_HOST_HEADER = INTERNAL_HEADER_PREFIX + "Client-Host"  # the original `Host` of a forwarded request
 # Extensions in the ASGI scope of a request:
 NEEDS_TLS_EXTENSION = "acme_manager.needs_tls"  # the request came without TLS, but TLS is required
 OVER_CAPACITY_EXTENSION = "acme_manager.no_room"  # the connection exceeds the node's limit

@@ -21,6 +21,7 @@ from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
 from acme_manager.services.access.access_history import AccessHistory, read_access_history
 from acme_manager.services.access.install_commands import InstallCommands, OpenInstallCommand
+from acme_manager.services.access.users import User, UserDirectory
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
@@ -103,6 +104,8 @@ class AccessReview:
     - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: tokens that a person may also know, but that are not recorded as theirs.
+    - `user`: the invited user who is this person.
+    - `related_users`: other invited users whose API keys a person may have.
     """
 
     credentials: ObtainedCredentials
@@ -112,13 +115,15 @@ class AccessReview:
     deleted_certificates: Sequence[Certificate]
     history: AccessHistory
     unattributed_tokens: Sequence[Token] = ()
+    user: User | None = None
+    related_users: Sequence[User] = ()
 
     @property
     def is_person_known(self) -> bool:
         """Whether the server has any record of the person. If not, the name is probably misspelled."""
         credentials = self.credentials
         has_credentials = credentials.tokens or credentials.accounts or credentials.install_commands
-        return self.history.has_person_acted or bool(has_credentials)
+        return self.history.has_person_acted or bool(has_credentials) or self.user is not None
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -132,6 +137,7 @@ class AccessReviewer:
     install_commands: InstallCommands
     unrevoked: UnrevokedCertificates
     csrs: PendingCsrStore
+    users: UserDirectory
     analyze_revocations: RevocationAnalyzer
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
@@ -173,7 +179,12 @@ class AccessReviewer:
                 or ((may_be_administrator or token.username in owners) and self._has_unknown_origin(token))
             )
         ]
-        return attrs.evolve(review, unattributed_tokens=unattributed)
+        return attrs.evolve(
+            review,
+            unattributed_tokens=unattributed,
+            user=self.users.find_actor(person.actor_name),
+            related_users=self.users.list_related(person),
+        )
 
     async def review_token(self, token_id: str) -> AccessReview:
         """Review a token. Of a revoked token only the owner is known, so all of its keys count. Raises NotFound."""

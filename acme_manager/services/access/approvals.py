@@ -36,6 +36,7 @@ from acme_manager.errors import (
 from acme_manager.services.access.approval_store import APPROVALS, ApprovalStore
 from acme_manager.services.access.pending_approvals import PendingApprovalIndex
 from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.access.users import UserDirectory
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
@@ -54,6 +55,7 @@ class Approvals:
         self._deps = deps
         self._store = ApprovalStore(deps, teams)
         self._identities = teams.identities
+        self._users = UserDirectory(deps)
         self._lock = trio.Lock()
         self.changed = WakeupEvent()  # rings when there is a decision to act on
         self._pending_index = PendingApprovalIndex(self._with_current_teams)
@@ -185,9 +187,13 @@ class Approvals:
         return request.requester or self._get_display_name(request.requested_by)
 
     def is_applicant(self, participant: ApprovalParticipant, request: ApprovalRequest) -> bool:
-        """Return True if the participant asked for this approval, in person or with a token that they created."""
+        """Return True if the participant asked for this approval, in person or with a token that they created.
+
+        Users count as the person with whom their invitations began, who could have used the links.
+        """
         token = self._deps.state.tokens.get(participant.name)
         identities = {participant.name, token.creator} if token and token.creator else {participant.name}
+        identities |= {self._users.get_root_inviter(identity) for identity in identities}
         return not identities.isdisjoint(request.applicants)
 
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
@@ -217,7 +223,8 @@ class Approvals:
             if self.is_applicant(participant, request):
                 raise Conflict(
                     f"you can't approve your own request for {request.name}: "
-                    f"ask another member of {self._describe_teams(request.teams)}, or another administrator"
+                    f"ask another member of {self._describe_teams(request.teams)}, or another administrator. "
+                    "Invited users and their inviter count as one person"
                 )
             return self._add_decision(request, teams, ApprovalStatus.APPROVED, participant)
 
@@ -354,7 +361,8 @@ class Approvals:
             )
         # A token of the requester can't approve anyway, so only the person behind a further token is recorded.
         person = _get_requesting_person(requester)
-        applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, person)))
+        inviter = self._users.get_root_inviter(person)
+        applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, person, inviter)))
         request = replace(request, applicants=applicants[:_MAX_APPLICANTS])
         request = request.with_teams(self._store.find_protecting_teams(owner, name))
         if request != stored:

@@ -23,6 +23,7 @@ from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.errors import NotAuthenticated, StateNotCurrent, Unavailable
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.users import UserDirectory
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.util.coalesced_call import CoalescedCall
@@ -55,6 +56,7 @@ class AccessFreshness:
         self._state = deps.state
         self._tokens = tokens
         self._teams = teams
+        self._users = UserDirectory(deps)
         self._confirmed_at = -math.inf  # the start of the last confirmation by a leader
         self._refresh_started_at = -math.inf
         self._outage_confirmed_at = -math.inf  # the start of the last confirmation by a majority
@@ -104,6 +106,16 @@ class AccessFreshness:
     async def confirm_team(self, owner: str, *, strict: bool = False) -> None:
         """Return once this node's copy of a team, or the team's absence, is confirmed."""
         await self.confirm(partial(self._teams.matches_storage, owner), strict=strict)
+
+    async def confirm_user(self, uid: str, *, strict: bool = False) -> None:
+        """Return once this node's copy of a user, or the user's absence, is confirmed. An empty UID needs nothing.
+
+        No earlier confirmation is reused, so that a removal applies to the next request on every node.
+        """
+        if uid and not await self._confirm_with_leader():
+            is_strict = strict or self._users.get_api_key(uid) is None
+            matches_storage = partial(self._users.matches_storage, uid)
+            await self._confirm_without_leader(matches_storage, self._state.get_access_loaded_stamp, strict=is_strict)
 
     async def confirm(self, matches_storage: _MatchesStorage, *, strict: bool) -> None:
         """Return once the shared map is confirmed, or `matches_storage` has compared the needed records."""

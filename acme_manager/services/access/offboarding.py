@@ -25,6 +25,7 @@ from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.user_management import ActingAdministrator, UserManagement
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.collections.declaration import Declaration, Retention
@@ -50,6 +51,7 @@ class OffboardingRequest:
 
     person: Person
     successor: CredentialOrigin
+    administrator: ActingAdministrator
     hand_over: Collection[str]
     in_use: InUseDecision
     force: bool
@@ -106,6 +108,7 @@ class Offboarding:
 
     deps: NodeDeps
     users: OffboardedUsers
+    invited_users: UserManagement
     reviewer: AccessReviewer
     tokens: Tokens
     invitations: InvitationStore
@@ -136,6 +139,8 @@ class Offboarding:
         async with self.pending.record(compute_truncated_sha256(person.actor_name.casefold()), pending):
             if not person.has_api_key:
                 await self.users.offboard(person.name, request.successor.creator)
+            elif review.user is not None:
+                await self.invited_users.remove(review.user.uid, request.administrator)
             await self.tokens.wait_for_running_changes()
             credentials = await self.reviewer.find_credentials_of_person(person)  # the person may just have added one
             return await self._apply(pending, attrs.evolve(review, credentials=credentials), record)
@@ -148,8 +153,8 @@ class Offboarding:
         """Do the confirmed steps, except for hand-overs with a new secret, which nobody would receive."""
         person = pending.person
         has_access = self.has_valid_api_key(person) if person.has_api_key else not self.users.is_offboarded(person.name)
-        if has_access:  # the request had no effect, or the person was readmitted
-            return
+        if has_access or self.invited_users.directory.find_actor(person.actor_name):
+            return  # the request had no effect, or the person was readmitted
         review = await self.reviewer.review_person(person)
         kept_ids = set[str]() if self.users.is_offboarded(pending.successor.sso_user) else set(pending.kept_ids)
         kept_ids -= {
@@ -184,7 +189,7 @@ class Offboarding:
         person = request.person
         if person.has_obtained(request.successor):
             raise Conflict("you can't offboard yourself: ask another administrator")
-        if self.has_valid_api_key(person):
+        if self.has_valid_api_key(person) and review.user is None:
             raise Conflict(
                 f"nothing was changed, because the admin API key '{person.name}' is still valid: remove the key from "
                 "common.api_keys on every node first"

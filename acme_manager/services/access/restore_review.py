@@ -27,6 +27,7 @@ from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound, StateNotCurrent
+from acme_manager.services.access.users import User, UserDirectory
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.backup.inventory import (
     CERTIFICATES_TITLE,
@@ -80,6 +81,7 @@ class RestoreReviews:
         self._fetches = fetches
         self._reviews = deps.collections.open(RESTORE_REVIEWS)
         self._holds = deps.collections.open(HELD_NAMES)
+        self._users = UserDirectory(deps)
         self._lock = trio.Lock()
         self._reload_started_at: datetime | None = None
         self._reload_ended = trio.Event()
@@ -265,6 +267,12 @@ class RestoreReviews:
         sentences = []
         if unused:
             sentences.append(f"Valid tokens that were not used since: {format_truncated_name_list(unused)}.")
+        suspended = [user.name for user in self._users.collection.table.records() if self._users.is_suspended(user)]
+        if suspended:
+            sentences.append(
+                f"These users can log in again once the review is complete: {format_truncated_name_list(suspended)}. "
+                "First remove those who have left."
+            )
         if review.teams:
             sentences.append(f"Deleted teams that are back: {format_truncated_name_list(review.teams)}.")
         if review.entries:
@@ -294,11 +302,18 @@ class RestoreReviews:
         async with self._lock:
             self.require_open_review()
             released = self.list_held_certificates()
+            invited_ids = [user.uid for user in self._users.collection.table.records() if user.link]
+            if invited_ids:
+                await self._users.collection.edit_many(invited_ids, self._end_restored_link)
             await self._reviews.delete(REVIEW_KEY)
             with unavailable_as_outcome_unknown():
                 async for hold_key in CooperativeIterator(tuple(self._holds.table.keys())):
                     self._holds.remove(hold_key)
         return list(filter(None, map(self._deps.state.certificates.get, released)))
+
+    def _end_restored_link(self, _uid: str, user: User | None) -> User | None:
+        """Drop an invitation link that may have been used or replaced after the backup."""
+        return replace(user, link=None) if user and self._users.is_invited_before_restore(user) else user
 
 
 def _has_secret_from_before(token: Token, review: RestoreReview) -> bool:

@@ -55,6 +55,7 @@ from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.logouts import RevokedSessions
 from acme_manager.services.access.offboarded_users import OffboardedUsers, describe_unreadable_offboarding
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.users import UserDirectory, get_key_user_id
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import limit_storage_wait, read_or_create_shared_key
@@ -84,6 +85,7 @@ class WebSessions:
         self._tokens = tokens
         self._freshness = freshness
         self._users = users
+        self._invited_users = UserDirectory(deps)
         self._read_failed_at = -math.inf
         self._cluster = deps.ring
         self._confirmed_ids = ExpiringCache[bool](_LOGOUT_CHECK_INTERVAL_SECONDS, _MAX_TRACKED_SESSIONS)
@@ -125,7 +127,8 @@ class WebSessions:
         api_key = self._tokens.authenticate_api_key(key)
         name = api_key.purpose or "administrator"
         rights = LoginPermissions(admin=not api_key.read_only, auditor=api_key.read_only)
-        return self._create_session(LoginMethod.API_KEY, api_key.hash, name, rights)
+        session = self._create_session(LoginMethod.API_KEY, api_key.hash, name, rights)
+        return msgspec.structs.replace(session, user_id=get_key_user_id(api_key))
 
     async def log_in_with_token(self, bearer: str) -> LoginSession:
         """Log in an owner. Raises NotAuthenticated, StillStarting, StateNotCurrent."""
@@ -233,6 +236,8 @@ class WebSessions:
         is_credential_strict = strict or not self.is_credential_still_valid(session)
         if session.proof is LoginMethod.TOKEN:
             await self._freshness.confirm_token(session.token_id, strict=is_credential_strict)
+        elif session.user_id:
+            await self._freshness.confirm_user(session.user_id, strict=is_credential_strict)
         elif session.groups and session.owner:
             await self._freshness.confirm_team(session.owner, strict=is_credential_strict)
         if not strict:
@@ -342,6 +347,8 @@ class WebSessions:
                 return token.token_hash
 
     def _find_login_api_key(self, session: LoginSession) -> ApiKey | None:
+        if session.user_id:
+            return self._invited_users.get_api_key(session.user_id)
         valid_keys = self._settings.valid_api_keys(self._clock.now()) if session.proof is LoginMethod.API_KEY else ()
         return next((key for key in valid_keys if compute_truncated_sha256(key.hash) == session.ground), None)
 

@@ -6,6 +6,7 @@ import enum
 import re
 from datetime import datetime, timedelta
 
+import attrs
 import msgspec
 
 from acme_manager.config.model import ApiKey
@@ -69,6 +70,18 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     def link_expires_at(self) -> datetime:
         """The expiry of the latest link."""
         return self.invited_at + LINK_LIFETIME
+
+
+@attrs.frozen(kw_only=True)
+class UserApiKey(ApiKey):
+    """The admin API key of an invited user."""
+
+    user_id: str
+
+
+def get_key_user_id(api_key: ApiKey) -> str:
+    """Return the UID of a key's user; empty for a key from the configuration."""
+    return api_key.user_id if isinstance(api_key, UserApiKey) else ""
 
 
 # By UID. All users share one record, so that the check for a duplicate name is atomic.
@@ -137,7 +150,7 @@ class UserDirectory:
         user = self.collection.table.get(uid)
         if user is None or not user.key_hash or self.is_suspended(user):
             return None
-        return ApiKey(hash=user.key_hash, purpose=user.name, read_only=user.role is UserRole.VIEWER)
+        return UserApiKey(user_id=uid, hash=user.key_hash, purpose=user.name, read_only=user.role is UserRole.VIEWER)
 
     def is_invited_before_restore(self, user: User) -> bool:
         """Return True if a user's link or key is older than a restore whose review is open."""

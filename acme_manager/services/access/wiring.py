@@ -27,6 +27,8 @@ from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.user_management import UserManagement
+from acme_manager.services.access.users import UserDirectory
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
@@ -56,6 +58,7 @@ class AccessServices:
     host_enrollment: HostEnrollment
     host_token_binder: HostTokenBinder
     offboarding: Offboarding
+    users: UserManagement
     restore_reviews: RestoreReviews
 
 
@@ -102,8 +105,10 @@ def build_access_services(
     deps.references.add_storage_lookup(Relation.INSTALL_COMMAND_OF_TEAM, install_commands.list_ids_of_owner)
     csrs = PendingCsrStore(deps)
     deps.references.add_storage_lookup(Relation.PENDING_CSR_OF_TEAM, csrs.list_certificate_keys)
+    directory = UserDirectory(deps)
     reviewer = AccessReviewer(
         deps=deps,
+        users=directory,
         audit=audit,
         acme_clients=acme_clients,
         install_commands=install_commands,
@@ -112,7 +117,11 @@ def build_access_services(
         analyze_revocations=analyze_revocations,
         csrs=csrs,
     )
+    invited_users = UserManagement(
+        deps=deps, directory=directory, sessions=sessions, offboarded=users, reviewer=reviewer
+    )
     return AccessServices(
+        users=invited_users,
         owners=owners,
         identities=teams.identities,
         approvals=approvals,
@@ -139,6 +148,7 @@ def build_access_services(
             audit=audit,
             pending=PendingRequests(deps, PENDING_OFFBOARDINGS),
             users=users,
+            invited_users=invited_users,
             reviewer=reviewer,
             csrs=csrs,
             tokens=tokens,

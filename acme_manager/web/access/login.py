@@ -44,6 +44,7 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
+from acme_manager.services.access.users import parse_user_id
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from acme_manager.web.rendering.forms import Form, check_csrf_token, form_handler, read_same_origin_form
 from acme_manager.web.rendering.page import redirect_to, render_page
@@ -159,10 +160,16 @@ async def submit_logout(viewer: Viewer, _form: Form) -> Response:
 
 async def start_browser_session(session: LoginSession, next_page: str) -> Response:
     """Set the session cookie, and redirect the browser to the next page."""
+    response = redirect_to(next_page or "./")
+    await set_session_cookie(response, session)
+    return response
+
+
+async def set_session_cookie(response: Response, session: LoginSession) -> None:
+    """Log the browser in with a response, and name the user in the request's audit entry."""
     request = current_request()
     get_login_throttle_and_metrics().outcomes.labels("ok").inc()
     _log.info("logged in", name=session.name, proof=session.proof.value, ends=session.ends.isoformat())
-    response = redirect_to(next_page or "./")
     remaining_seconds = (session.ends - current_services().clock.now()).total_seconds()
     set_cookie(
         response,
@@ -177,7 +184,6 @@ async def start_browser_session(session: LoginSession, next_page: str) -> Respon
     request.actor = viewer.actor
     request.owner = session.owner
     request.purpose = current_services().access.sessions.get_credential_purpose(session)
-    return response
 
 
 def sanitize_next_page(address: str) -> str:
@@ -238,6 +244,7 @@ async def _authenticate_login_form(form: Form) -> LoginSession:
     secret = form["secret"].strip()
     if not secret:
         raise NotAuthenticated("enter the API key or a token")
+    await current_services().access.freshness.confirm_user(parse_user_id(secret))
     try:
         decode_bearer_token(secret)
     except NotAuthenticated:

@@ -76,7 +76,7 @@ _EVENT_FILTER_OPTIONS = (
     ("operation", "Bulk operations"),
     ("login", "Logins"),
     ("access", "Denied reads"),
-    ("user", "Offboarding"),
+    ("user", "Users"),
     ("finding", "Discovery"),
     ("ring", "Cluster"),
     ("storage", "Storage"),

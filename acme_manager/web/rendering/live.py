@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import msgspec
 import trio
@@ -53,11 +53,18 @@ async def stream_change_events() -> Response:
     signals = current_services().activity.signals
     request = current_request()
     last_event_id = request.headers.get("Last-Event-ID") or parse_query(ChangeEventsQuery).after
+    sessions = current_services().access.sessions
+    login = viewer.login
+
+    def is_user_removed() -> bool:
+        return login is not None and bool(login.user_id) and not sessions.is_credential_still_valid(login)
+
+    last_sequence = _parse_last_event_id(signals, last_event_id)
     # A HEAD request must not occupy a stream.
     body = (
         b""
         if request.method == "HEAD"
-        else _generate_event_stream(signals, owner, change_filter, _parse_last_event_id(signals, last_event_id))
+        else _generate_event_stream(signals, owner, change_filter, last_sequence, is_user_removed)
     )
     response = Response(body, content_type="text/event-stream")
     response.headers["X-Accel-Buffering"] = "no"
@@ -89,7 +96,11 @@ def _make_change_filter(access: CertificateAccessFilter) -> VisibilityFilter:
 
 
 async def _generate_event_stream(
-    signals: UiChangeNotifier, owner: str | None, change_filter: VisibilityFilter | None, last_sequence: int | None
+    signals: UiChangeNotifier,
+    owner: str | None,
+    change_filter: VisibilityFilter | None,
+    last_sequence: int | None,
+    is_user_removed: Callable[[], bool],
 ) -> AsyncIterator[bytes]:
     borrower = object()  # not the current task, because another task may close the stream
     _open_streams.acquire_on_behalf_of_nowait(borrower)
@@ -104,6 +115,8 @@ async def _generate_event_stream(
             last_sequence, topics = await signals.wait_for_changed_topics(
                 last_sequence, owner, min(remaining_seconds, _KEEPALIVE_INTERVAL_SECONDS), change_filter
             )
+            if is_user_removed():
+                return
             yield _format_change_event(signals, last_sequence, topics) if topics else b": still here\n\n"
             await trio.sleep(_MIN_EVENT_INTERVAL_SECONDS)
     finally:

@@ -37,6 +37,7 @@ HELP_PAGES: Mapping[str, str] = {
     "teams": "manual/access/teams.html",
     "approvals": "manual/access/approvals.html",
     "tokens": "manual/access/tokens.html",
+    "users": "manual/access/users.html",
     "offboarding": "manual/access/offboarding.html",
     "restore-review": "manual/operations/disaster-recovery.html#review-the-restore",
     "acme-clients": "manual/deployment/acme-server.html",
@@ -149,6 +150,7 @@ _SECTIONS = (
         "Settings",
         "settings",
         [
+            MenuEntry("users", "Users", "settings people colleagues invite administrators viewers read-only"),
             MenuEntry("teams", "Teams", "settings owners groups limits quota protected names"),
             MenuEntry("tokens", "Tokens", "settings api access keys"),
             MenuEntry("offboarding", "Offboarding", "settings users leavers offboard access review"),
@@ -190,6 +192,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "tokens": viewer.sees_all or viewer.is_team_member,
         "acme-clients": _can_review_acme_clients(viewer),
         "offboarding": viewer.is_admin_or_auditor,
+        "users": viewer.is_admin_or_auditor,
         "notifications": viewer.is_admin_or_auditor,
         "cluster": viewer.sees_all,
     }

@@ -82,6 +82,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "token-revoked": "The token has been revoked.",
     "found": "The certificates have been imported. Unmanaged certificates are listed first.",
     "left-alone": "The certificate is now ignored. It and its renewals raise no alerts until the date that you chose.",
+    "user-role-changed": "The role was changed. Tokens that the user has created stay valid.",
     "user-readmitted": "The user can log in again. Their earlier sessions and credentials stay invalid.",
     "restore-reviewed": "The review of the restore is complete. Certificates that were on hold can now be replaced.",
     "team-created": "The team has been created.",

@@ -229,6 +229,11 @@ def _team_member_scenes(site: Backstage[Stage], visitors: Visitors, admin: Perso
     member = at_provider(visitors.add(site.value.below), "alice")
     yield Scene("role-team-tokens", member, "tokens")
     yield Scene("role-team-details", member, "team-details?owner=web")
+    invite = submit("Create invitation link")
+    yield Scene("user-link", admin, "users", fill("name", "anna"), invite)
+    yield Scene("user-invitation", admin, "users", fill("name", "ben"), invite, _open_invitation_link)
+    yield Scene("users", admin, "users")
+    yield Scene("user-remove", admin, "user-offboard?api_key=anna")
     yield Scene("user-offboard", admin, "user-offboard?user=alice")
     yield Scene("user-offboarded", admin, "user-offboard?user=alice", fill("typed", "alice"), submit("Offboard"))
 
@@ -244,3 +249,7 @@ def _cluster_scenes(site: Backstage[Stage], admin: Person) -> Iterator[Scene]:
     site.run(stage.leader.program.kill)
     yield Scene("cluster-quorum-lost", admin, "", wait_for("Quorum lost"))
     yield Scene("cluster-read-only", admin, "certificates", wait_for("read-only"))
+
+
+def _open_invitation_link(page) -> None:
+    page.goto(page.locator("main .copyable code").inner_text())

@@ -181,3 +181,37 @@ def test_backup_right_after_a_revocation_has_the_leaked_key():
         assert (await deps.collections.open(COMPROMISED_KEYS).stored.read_all()).entries
 
     run_scenario(scenario, 0, print)
+
+
+def test_invitation_works_once_and_a_removal_applies_everywhere_although_the_leader_crashes():
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        await trio.sleep(REPLICATION_SECONDS)
+        survivors = cluster.list_other_nodes(leader)
+        response = await survivors[0].client.post("/api/v1/users", json={"name": "ann"}, headers=ADMIN)
+        link = response.raise_for_status().json()["link"]
+        assert survivors[0].client.base_url.host in link
+        responses = []
+
+        async def accept(node):
+            responses.append(await node.client.post("/api/v1/users/accept", json={"code": link.partition("=")[2]}))
+
+        async with trio.open_nursery() as nursery:
+            for node in cluster.nodes:
+                nursery.start_soon(accept, node)
+        [api_key] = [response.json()["api_key"] for response in responses if response.status_code != 401]
+        headers = {"X-API-Key": api_key}
+        for node in survivors:
+            (await node.client.get("/api/v1/users", headers=headers)).raise_for_status()
+        with cluster.block(leader, [GOSSIP_PORT]):
+            body = {"api_key": "ann"}
+            (await leader.client.post("/api/v1/users/offboard", json=body, headers=ADMIN)).raise_for_status()
+            cluster.crash(leader)
+        for node in survivors:
+            assert (await node.client.get("/api/v1/users", headers=headers)).status_code in {401, 503}
+        await cluster.wait_for_leader()
+        await trio.sleep(REPLICATION_SECONDS)
+        for node in survivors:
+            assert (await node.client.get("/api/v1/users", headers=headers)).status_code == 401
+
+    run_scenario(scenario, 0, print)

@@ -14,6 +14,7 @@ from acme_manager.domain.access.token import FULL_ACCESS_SCOPES
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.fakes.storage import MemoryStorage
 from tests.unit.access.certificate_model import CertificateModel
+from tests.unit.access.user_model import UserModel
 from tests.unit.acme_server.world import Client
 from tests.unit.api.world import ADMIN, Api
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
@@ -103,7 +104,8 @@ class Site:
         self.commands = []
         self.browsers = {}
         # Each part models one kind of named object, and takes steps of its own.
-        self.parts = [CertificateModel(self, random.Random(rng.random()))]
+        seed = rng.random()
+        self.parts = [CertificateModel(self, random.Random(seed)), UserModel(self, random.Random(seed))]
 
     async def connect(self, acme_site):
         """Continue on a node that has just started."""

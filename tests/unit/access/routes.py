@@ -385,6 +385,21 @@ ACCESS_API = (
     Route("DELETE /api/v1/receivers/<name>", ADMINISTRATOR, path="/api/v1/receivers/pager", given=scene.given_receiver),
     Route("POST /api/v1/receivers/<name>/test", ADMINISTRATOR, path="/api/v1/receivers/chat/test", changes=False),
     Route("GET /api/v1/access-review", OVERSEERS, query={"team": "shop"}, shows=DOMAIN),
+    Route("GET /api/v1/users", OVERSEERS, given=scene.given_invited_user, shows="newcomer"),
+    Route("POST /api/v1/users", ADMINISTRATOR, json={"name": "anna"}),
+    Route(
+        "PUT /api/v1/users/<id>/role",
+        ADMINISTRATOR,
+        path="/api/v1/users/{user}/role",
+        json={"role": "administrator"},
+        given=scene.given_invited_user,
+    ),
+    Route(
+        "POST /api/v1/users/<id>/reinvite",
+        ADMINISTRATOR,
+        path="/api/v1/users/{user}/reinvite",
+        given=scene.given_invited_user,
+    ),
     Route("POST /api/v1/users/offboard", ADMINISTRATOR, json={"user": "leaver", "force": True}),
     Route("GET /api/v1/users/offboarded", OVERSEERS, given=scene.given_offboarded_user, shows="leaver"),
     Route("POST /api/v1/users/readmit", ADMINISTRATOR, json={"user": "leaver"}, given=scene.given_offboarded_user),
@@ -780,6 +795,15 @@ ACCESS_PAGES = (
     Route("GET /ui/token-revoke", MANAGERS, query=TOKEN),
     Route("POST /ui/token-revoke", MANAGERS, form=TOKEN | {"typed": "shop"}),
     Route("POST /ui/acme-key", MANAGERS, form=TOKEN, given=scene.given_acme_accounts, changes=False),
+    Route("GET /ui/users", OVERSEERS, given=scene.given_invited_user, shows="newcomer"),
+    Route("POST /ui/users", ADMINISTRATOR, form={"name": "anna", "role": "viewer"}),
+    Route(
+        "POST /ui/user-role",
+        ADMINISTRATOR,
+        form={"id": "{user}", "role": "administrator"},
+        given=scene.given_invited_user,
+    ),
+    Route("POST /ui/user-reinvite", ADMINISTRATOR, form={"id": "{user}"}, given=scene.given_invited_user),
     Route("GET /ui/offboarding", OVERSEERS, given=scene.given_offboarded_user, shows="leaver"),
     Route("GET /ui/access-review", OVERSEERS, query={"team": "shop"}, shows=DOMAIN),
     Route("GET /ui/user-offboard", OVERSEERS, query={"user": "leaver"}),
@@ -963,8 +987,16 @@ ROUTES = (
     *ADMINISTRATION_PAGES,
 )
 
-LOGIN_ROUTES = {"POST /ui/login", "GET /ui/login-oidc", "GET /ui/login-callback", "POST /acme/new-account"}
-"""The routes by which somebody becomes a principal. The tests of the login and of the ACME server cover them."""
+LOGIN_ROUTES = {
+    "POST /ui/login",
+    "GET /ui/login-oidc",
+    "GET /ui/login-callback",
+    "POST /acme/new-account",
+    "GET /ui/invitation",
+    "POST /ui/invitation",
+    "POST /api/v1/users/accept",
+}
+"""The routes by which somebody becomes a principal. The tests of the login, users and the ACME server cover them."""
 
 
 def fill_placeholders(template: Any, values: dict[str, str]) -> Any:

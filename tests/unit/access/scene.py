@@ -453,6 +453,11 @@ async def given_install_code(scene: Scene) -> None:
     scene.values["command"] = code.host_id
 
 
+async def given_invited_user(scene: Scene) -> None:
+    invitation = await Caller(scene).json("POST", "/users", {"name": "newcomer"}, status=201)
+    scene.values["user"] = invitation["user"]["id"]
+
+
 async def given_offboarded_user(scene: Scene) -> None:
     await scene.services.access.offboarding.users.offboard("leaver", "API key")
 

@@ -84,6 +84,7 @@ RULES_BY_ACTION = {
         "DELETE /api/v1/token/<token_id>",
     ],
     "Review the access of a person, token or team": ["GET /ui/user-offboard", "GET /api/v1/access-review"],
+    "Add users, change their roles": ["POST /ui/users", "POST /ui/user-role", "POST /api/v1/users"],
     "Offboard users, complete the review of a restore": [
         "POST /ui/user-offboard",
         "POST /ui/user-readmit",

@@ -113,6 +113,7 @@ GETS: Mapping[str, Get] = {
     "ui_tokens.show_rotate_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
     "ui_tokens.show_limit_token_reading_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
     "ui_tokens.show_revoke_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
+    "ui_users.show_users_page": Get(who=Role.ADMIN),
     "ui_offboarding.show_offboarding_page": Get(who=Role.ADMIN),
     "ui_offboarding.show_access_review_page": Get(who=Role.ADMIN, query={"team": "{owner}"}),
     "ui_offboarding.show_offboard_form": Get(who=Role.ADMIN, query={"user": "{owner}"}),
@@ -183,6 +184,9 @@ POSTS: Mapping[str, Post] = {
     "ui_tokens.submit_limit_token_reading": Post(who=Role.ADMIN, fields={"id": "{token}"}),
     "ui_tokens.submit_allow_token_renewal": Post(who=Role.ADMIN, fields={"id": "{token}"}),
     "ui_tokens.submit_revoke_token": Post(who=Role.ADMIN, fields={"id": "{token}", "typed": "{owner}"}),
+    "ui_users.submit_add_user": Post(who=Role.ADMIN, fields={"name": "{owner}", "role": "viewer"}),
+    "ui_users.submit_user_role": Post(who=Role.ADMIN, fields={"id": "{owner}", "role": "viewer"}),
+    "ui_users.submit_reinvite_user": Post(who=Role.ADMIN, fields={"id": "{owner}"}),
     "ui_offboarding.submit_offboard": Post(who=Role.ADMIN, fields={"user": "{owner}"}),
     "ui_offboarding.submit_readmit": Post(who=Role.ADMIN, fields={"user": "{owner}"}),
     "ui_restore_review.submit_complete_restore_review": Post(who=Role.ADMIN),
@@ -265,6 +269,8 @@ POSTS: Mapping[str, Post] = {
 ELSEWHERE = frozenset(
     {
         "ui_login.submit_login",
+        "ui_users.show_invitation_page",
+        "ui_users.submit_invitation",
         "ui_assets.serve_static_asset",
         "ui_home.redirect_to_trailing_slash",
         "ui_heatmap.serve_heatmap_image",

@@ -7,7 +7,8 @@ function correctServerUrl(root) {
   const assumedUrl = document.body.dataset.address;
   const realUrl = new URL("..", location.href).href.replace(/\/$/, "");
   if (!assumedUrl || assumedUrl === realUrl) return;
-  for (const block of root.querySelectorAll("pre")) {
+  for (const block of root.querySelectorAll("pre, .copyable code")) {
+    if (!block.textContent.includes(assumedUrl)) continue;
     block.textContent = block.textContent.replaceAll(assumedUrl, realUrl);
   }
   for (const { dataset } of root.querySelectorAll("[data-copy]")) {

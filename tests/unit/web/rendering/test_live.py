@@ -169,5 +169,10 @@ async def test_anonymous_users_get_no_stream_and_head_uses_no_slot() -> None:
 
 async def test_stream_sends_keepalives_and_ends_automatically(autojump_clock: MockClock) -> None:
     async with open_api() as api:
-        said = [piece async for piece in live._generate_event_stream(api.services.activity.signals, None, None, 10**18)]
+        said = [
+            piece
+            async for piece in live._generate_event_stream(
+                api.services.activity.signals, None, None, 10**18, lambda: False
+            )
+        ]
     assert said == [b"retry: 500\n\n", *[b": still here\n\n"] * 4]

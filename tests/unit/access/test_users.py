@@ -1,0 +1,219 @@
+"""Invited users, through the API, the web UI and the command line."""
+
+from __future__ import annotations
+
+import re
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+import trio
+
+from acme_manager.domain.cluster import formats
+from tests.fakes.storage import MemoryStorage
+from tests.parts.admin_cli import run_cli
+from tests.unit.access.credential_model import STORAGE_PREFIXES, bearer_headers
+from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.api.audit.helpers import audited
+from tests.unit.api.served import serving
+from tests.unit.api.world import Api
+from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.world import NOW, FixedClock
+from tests.unit.web.access.helpers import copyable_texts
+from tests.unit.web.browser import Browser, administrator
+
+
+@asynccontextmanager
+async def open_api(**options):
+    async with open_acme_test_server(serve=False, **options) as server:
+        yield Api(world=server.world, services=server.world.services, app=server.http.app)
+
+
+async def call(api, method, path, body=None, *, key="admin", status=200):
+    headers = {"X-API-Key": key} if key else {}
+    options = {} if body is None else {"json": body}
+    response = await api.client.open(f"/api/v1{path}", method=method, headers=headers, **options)
+    assert response.status_code == status, await response.get_data()
+    return await response.get_json()
+
+
+async def invite(api, name, role="administrator", key="admin"):
+    return await call(api, "POST", "/users", {"name": name, "role": role}, key=key, status=201)
+
+
+async def accept(api, invitation, status=200):
+    body = {"code": invitation["link"].partition("code=")[2]}
+    return (await call(api, "POST", "/users/accept", body, key="", status=status)).get("api_key")
+
+
+async def list_statuses(api):
+    return {user["name"]: user["status"] for user in await call(api, "GET", "/users")}
+
+
+async def test_colleague_is_added_promoted_and_removed_in_the_browser():
+    async with open_api() as api, audited(api):
+        admin = await administrator(api)
+        link_page = await admin.submit((await admin.get("users")).form("users"), name="Anna")
+        address = copyable_texts(link_page)[0].partition("/ui/")[2]
+        await Browser(api).get(address)  # the preview of a chat program
+        anna = Browser(api)
+        welcome = await anna.get(address)
+        key_page = await anna.submit(welcome.form("invitation"))
+        [key] = copyable_texts(key_page)
+        own_page = await anna.get("users")
+        assert "Anna (you)" in own_page.text
+        assert not own_page.has_form("users")
+        await call(api, "POST", "/users", {"name": "eve"}, key=key, status=403)
+        assert "already used" in (await Browser(api).submit(welcome.form("invitation"))).text
+        assert "already used" in (await Browser(api).get(address)).text
+
+        users_page = await admin.get("users")
+        await admin.submit(users_page.form("user-role"))
+        assert (await anna.get("users")).goes_to.startswith("login")
+        await anna.log_in(key)
+        assert (await anna.get("users")).has_form("users")
+
+        confirmation = await admin.get("user-offboard?api_key=Anna")
+        removed = await admin.submit(confirmation.form("user-offboard"), typed="Anna")
+        assert "Removed Anna" in removed.text
+        assert (await anna.get("users")).goes_to.startswith("login")
+        assert "Anna (API key)" in (await admin.get("audit")).text
+        for page in (link_page, welcome, key_page, users_page, confirmation, removed):
+            assert not re.search("owner|team|leader", page.root.one("main").text, re.IGNORECASE)
+        stored = repr((api.world.storage._histories, list(api.world.cluster.items(""))))
+        assert "Anna" in stored
+        assert key not in stored
+        assert address.partition("code=")[2] not in stored
+
+
+async def test_removal_ends_tokens_and_links_and_names_the_invitees():
+    async with open_api() as api:
+        invitation = await invite(api, "anna")
+        key = await accept(api, invitation)
+        body = {"username": "web", "scope": ["read"], "duration": "1d"}
+        token = await call(api, "POST", "/token", body, key=key, status=201)
+        bens_key = await accept(api, await invite(api, "ben", key=key))
+        await invite(api, "cleo", key=bens_key)
+        unused = await invite(api, "dora", key=key)
+        await invite(api, "unrelated")
+        result = await call(api, "POST", "/users/offboard", {"user": "ANNA", "in_use": "end"})
+        assert result["review"]["related_users"] == ["ben", "cleo", "dora"]
+        assert (await api.client.get("/api/v1/whoami", headers=bearer_headers(token["token"]))).status_code == 401
+
+        await accept(api, await invite(api, "anna"))  # a namesake revives nothing
+        await call(api, "GET", "/whoami", key=key, status=401)
+        await accept(api, unused, status=401)
+        await call(api, "POST", f"/users/{invitation['user']['id']}/reinvite", status=404)
+
+
+async def test_event_stream_of_a_removed_user_sends_nothing_more(autojump_clock):
+    async with open_api() as api, trio.open_nursery() as nursery:
+        key = await accept(api, await invite(api, "anna", "viewer"))
+
+        async def remove_after_first_keepalive():
+            await trio.sleep(20)
+            await call(api, "POST", "/users/offboard", {"api_key": "anna"})
+
+        nursery.start_soon(remove_after_first_keepalive)
+        response = await api.client.get("/ui/events", headers={"X-API-Key": key})
+        assert (await response.get_data()).count(b"still here") == 1
+
+
+async def test_one_administrator_remains():
+    async with open_api() as api:
+        invitation = await invite(api, "anna")
+        annas_key = await accept(api, invitation)
+        bens_key = await accept(api, await invite(api, "ben"))
+        path = f"/users/{invitation['user']['id']}"
+        await call(api, "PUT", f"{path}/role", {"role": "viewer"}, key=annas_key, status=409)
+        await call(api, "POST", f"{path}/reinvite", key=annas_key, status=409)
+        await call(api, "POST", "/users/offboard", {"api_key": "anna"}, key=annas_key, status=409)
+
+        async def remove(name, key):
+            await api.client.post("/api/v1/users/offboard", json={"api_key": name}, headers={"X-API-Key": key})
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remove, "anna", bens_key)
+            nursery.start_soon(remove, "ben", annas_key)
+        assert len(await list_statuses(api)) == 1
+
+
+async def test_ambiguous_names_and_mixed_versions_are_refused(monkeypatch):
+    async with open_api() as api:
+        await invite(api, "anna")
+        await call(api, "POST", "/users/offboard", {"user": "leaver", "force": True})
+        for name in ("ANNA ", "Administrator", "leaver"):
+            await call(api, "POST", "/users", {"name": name}, status=409)
+        for name in ("", "a (API key)", "a\nb", "a" * 65):
+            await call(api, "POST", "/users", {"name": name}, status=400)
+        await call(api, "POST", "/users", {"name": "ben", "role": "root"}, status=400)
+        monkeypatch.setattr(type(api.world.cluster), "get_data_format", lambda _self: formats.USERS - 1)
+        assert "upgrade all nodes" in str(await call(api, "POST", "/users", {"name": "ben"}, status=409))
+        assert await list_statuses(api) == {"anna": "invited"}
+
+
+async def test_expired_link_is_replaced(monkeypatch):
+    async with open_api() as api:
+        invitation = await invite(api, "anna")
+        monkeypatch.setattr(type(api.services.clock), "now", lambda _self: NOW + timedelta(days=3, hours=1))
+        await accept(api, invitation, status=401)
+        assert await list_statuses(api) == {"anna": "link_expired"}
+        await accept(api, await call(api, "POST", f"/users/{invitation['user']['id']}/reinvite"))
+        assert await list_statuses(api) == {"anna": "active"}
+
+
+@pytest.mark.parametrize("requester", [0, 1])
+async def test_invited_identity_is_no_second_person(requester):
+    async with open_api() as api:
+        keys = ["admin", await accept(api, await invite(api, "anna"))]
+        keys.append(await accept(api, await invite(api, "ben", key=keys[1])))
+        await api.client.put(
+            "/api/v1/team/pay", json={"protected_names": ["pay.example.com"]}, headers={"X-API-Key": "admin"}
+        )
+        body = {"issuer": "test", "domain": "pay.example.com"}
+        await call(api, "POST", "/certificate?owner=web", body, key=keys[requester], status=403)
+        [approval] = await call(api, "GET", "/approvals")
+        for key in keys:
+            await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key=key, status=409)
+
+
+async def test_restored_users_wait_for_the_review_and_restored_links_end():
+    async with open_api() as api:
+        key = await accept(api, await invite(api, "anna"))
+        unused = await invite(api, "ben")
+        backup = await create_backup_bytes(api.world.storage, STORAGE_PREFIXES)
+    storage = MemoryStorage(FixedClock())
+    await restore(backup, storage, STORAGE_PREFIXES)
+    async with open_api(storage=storage) as api:
+        assert await list_statuses(api) == {"anna": "suspended", "ben": "link_expired"}
+        await call(api, "POST", "/restore-review/complete", key=key, status=401)
+        assert "anna" in str((await call(api, "GET", "/restore-review"))["entries"])
+        await api.services.access.restore_reviews.complete_review()
+        await call(api, "GET", "/whoami", key=key)
+        await accept(api, unused, status=401)
+
+
+async def test_command_line(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with open_api() as api, serving(api.app) as server:
+        admin = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
+        anna = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path)}
+
+        async def run(line, environ=admin, *, fails=False):
+            result = await run_cli(*line.split(), environ=environ)
+            assert bool(result.exit_code) == fails, result
+            return result.stdout
+
+        await run("user add anna")
+        [link] = re.findall(r"http\S+code=\S+", await run("user reinvite anna --yes"))
+        (tmp_path / "link").write_text(link)
+        await run(f"login {link}", anna, fails=True)
+        assert "anna" in await run(f"login {server.url} --secret-file link", anna)
+        await run("user add ben", anna, fails=True)
+        await run("user update anna --role admin")
+        assert re.search("anna +administrator +active", await run("user list", anna))
+        assert "[]" in (await run("user list --json")).splitlines()
+        await run("user remove anna --dry-run")
+        assert "anna" in await run("user list --current --json")
+        await run("user remove anna --yes")
+        await run("whoami", anna, fails=True)
