@@ -78,7 +78,9 @@ async def alerts_after_health_check(site):
     await IssuerHealthChecker(
         world.base.issuers, world.issuer_health, world.issuing.store, WakeupEvent()
     ).check_all_issuers()
-    return [alert for alert in await compute_viewed_alerts(world.services) if "private" in alert.key]
+    alerts = await compute_viewed_alerts(world.services)
+    # The open role and the failed renewals of these tests have alerts of their own.
+    return [alert for alert in alerts if alert.key == "issuer private"]
 
 
 async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fallback(tmp_path):
