@@ -31,7 +31,7 @@ _TITLES_AND_DESCRIPTIONS = {
     ChecklistStep.HOST: ("Add a host", "Run one command on the host. The agent deploys and verifies each renewal."),
     ChecklistStep.NOTIFICATIONS: (
         "Set up notifications",
-        "Send alerts to Slack, Teams, PagerDuty, email or a webhook.",
+        "Send alerts to a chat, PagerDuty, email or a webhook.",
     ),
 }
 

@@ -46,6 +46,7 @@ from acme_manager.web.access.approvals import list_queued_request_rows
 from acme_manager.web.access.login import set_cookie
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.bulk_operations import quote_owner_name
+from acme_manager.web.rendering.features import get_features_in_use
 from acme_manager.web.rendering.filters import count_conditions_by_label
 from acme_manager.web.rendering.page import render_page, wants_json
 from acme_manager.web.rendering.paging import parse_page_request
@@ -203,7 +204,7 @@ def _build_select_filters(
         ("issuer", "Issuer", list_options(facets.issuers)),
         ("key_type", "Key type", list_options(facets.key_types, format_key_type)),
     ]
-    if viewer.sees_all:
+    if viewer.sees_all and (get_features_in_use().owners or "owner" in active_filters):
         filters.append(("owner", "Owner", list_options(facets.owners, reveal_hidden_whitespace)))
     challenges = list_options(facets.challenges, format_challenge)
     if len(challenges) > 1 or "challenge" in active_filters:
@@ -333,8 +334,14 @@ def list_available_columns(sees_all_owners: bool) -> Sequence[CertificateTableCo
     return [_ALL_COLUMNS[key] for key in _COLUMN_ORDER if sees_all_owners or key != "owner"]
 
 
+def _choose_default_columns() -> set[str]:
+    uses = get_features_in_use()
+    is_used = {"owner": uses.owners, "labels": uses.labels}
+    return {key for key in _DEFAULT_COLUMNS if is_used.get(key, True)}
+
+
 def parse_selected_columns(column_list: str, sees_all_owners: bool) -> Sequence[str]:
     """Return the name and the valid columns in a comma-separated list, or else the default columns."""
     available = [column.key for column in list_available_columns(sees_all_owners)]
-    requested = set(column_list.split(",")).intersection(available) or set(_DEFAULT_COLUMNS)
+    requested = set(column_list.split(",")).intersection(available) or _choose_default_columns()
     return [key for key in available if key in requested or key == "domain"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import attrs
 import msgspec
 from quart import Blueprint, Response
 
@@ -23,6 +24,7 @@ from acme_manager.actions.alerts import (
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
 from acme_manager.actions.cluster import ClusterStatusView
+from acme_manager.actions.endpoints import list_certificate_endpoints
 from acme_manager.actions.get_started import (
     build_setup_checklist,
     change_checklist_steps_with_audit,
@@ -38,6 +40,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
@@ -46,8 +49,15 @@ from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
 )
+from acme_manager.services.catalogue.host_queries import DeploymentPage
 from acme_manager.services.catalogue.host_status import HostState
-from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
+from acme_manager.services.catalogue.views import (
+    CatalogueEntry,
+    CatalogueQuery,
+    DashboardOverview,
+    IssuanceAttemptEntry,
+)
+from acme_manager.services.installation_size import LARGE_FROM_CERTIFICATES
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.certificates.form_helpers import parse_certificate_id
@@ -55,6 +65,7 @@ from acme_manager.web.certificates.order_history import build_issuance_progress_
 from acme_manager.web.overview.alerts import MAX_LISTED_GROUPS, build_alert_rows
 from acme_manager.web.overview.expiry_chart import ExpiryChart
 from acme_manager.web.overview.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
+from acme_manager.web.rendering.features import get_features_in_use
 from acme_manager.web.rendering.filters import format_count
 from acme_manager.web.rendering.forms import Form, form_handler
 from acme_manager.web.rendering.menu import count_pending_acme_clients, count_pending_approvals
@@ -76,6 +87,15 @@ class KeyFigure(msgspec.Struct, frozen=True):
     detail: str
 
 
+@attrs.frozen
+class CertificateRow:
+    """A certificate of a small installation, with the places where the certificate runs."""
+
+    entry: CatalogueEntry
+    deployments: DeploymentPage
+    endpoints: Sequence[EndpointStatus]
+
+
 @routes.get("")
 async def redirect_to_trailing_slash() -> Response:
     """Redirect `/ui` to `/ui/`, because all links on the pages are relative."""
@@ -93,6 +113,7 @@ async def show_overview_page() -> Response:
     outage = await explain_first_outage(viewer, visible)
     if wants_json():
         return json_response(await _build_overview_json(viewer, overview, visible, outage))
+    is_large = get_features_in_use().many_certificates
     expiry = await services.catalogue.certificates.summarize_expiry(viewer.read_access, zone)
     return await render_page(
         "home.html",
@@ -105,7 +126,8 @@ async def show_overview_page() -> Response:
         risk_count=visible.health.count(HealthLevel.AT_RISK),
         deployment_summary=_summarize_deployment_status(overview),
         outage=outage,
-        key_figures=await _build_key_figures(viewer, overview, visible),
+        key_figures=await _build_key_figures(viewer, overview, visible) if is_large else (),
+        certificate_rows=() if is_large else await _list_certificate_rows(viewer),
         listed_alerts=remember_alert_count(viewer, visible),
         alert_rows=await build_alert_rows(viewer, visible),
         unlisted_alert_count=max(0, sum(map(is_about_certificates, visible.alerts)) - MAX_LISTED_GROUPS),
@@ -118,7 +140,6 @@ async def show_overview_page() -> Response:
         low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
         cluster=ClusterStatusView(),
         storage_error=services.health.checker.latest.get("storage"),
-        has_issuers=bool(services.settings.issuers),
         has_receivers=bool(services.notifier.receivers),
         lacks_receivers=viewer.is_admin_or_auditor and not services.notifier.has_receiver_for_all_alerts,
         hidden_personal_count=_count_hidden_personal_certificates(viewer),
@@ -139,6 +160,18 @@ def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bo
     if not viewer.sees_all:
         return not overview.total
     return not has_user_certificates()
+
+
+async def _list_certificate_rows(viewer: Viewer) -> Sequence[CertificateRow]:
+    """Return all certificates of a small installation, sorted by name so that each row keeps its place."""
+    catalogue = current_services().catalogue
+    query = CatalogueQuery(sort="domain", limit=LARGE_FROM_CERTIFICATES)
+    page = await catalogue.certificates.query_page(viewer.read_access, query)
+    rows = []
+    for entry in page.rows:
+        deployments = await catalogue.hosts.query_deployments(entry.id)
+        rows.append(CertificateRow(entry, deployments, list_certificate_endpoints(viewer, entry.key)))
+    return rows
 
 
 async def _build_key_figures(

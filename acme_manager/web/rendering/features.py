@@ -9,9 +9,14 @@ import msgspec
 from quart import g
 
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.cluster import ClusterStatusView
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.certificates.titles import FLASH_PARAMETER
 from acme_manager.errors import Unavailable
+from acme_manager.http_server.requests.query import list_sent_parameters
 from acme_manager.http_server.requests.request import current_services
+
+_NON_FILTER_PARAMETERS = frozenset({FLASH_PARAMETER, "sort"})
 
 
 class FeaturesInUse(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,9 +39,15 @@ def get_features_in_use() -> FeaturesInUse:
     return cast("FeaturesInUse", g.get("features", FeaturesInUse()))
 
 
+def shows_list_tools() -> bool:
+    """Return True if lists show their search and filters: with many certificates, or if the URL has a filter."""
+    is_filtered = any(value and name not in _NON_FILTER_PARAMETERS for name, value in list_sent_parameters())
+    return is_filtered or get_features_in_use().many_certificates
+
+
 def _detect_features(viewer: Viewer) -> FeaturesInUse:
     services = current_services()
-    is_cluster = len(services.cluster.describe_members()) > 1 or len(_list_voters()) > 1
+    is_cluster = len(ClusterStatusView().members) > 1  # including the nodes that are down
     if not viewer.sees_all:  # the layout must reveal nothing about other owners
         return FeaturesInUse(owners=viewer.owner != "default" or bool(viewer.other_owners), cluster=is_cluster)
     access = services.access
@@ -51,8 +62,3 @@ def _detect_features(viewer: Viewer) -> FeaturesInUse:
         bulk_operations=size.is_large or bool(services.operations.list_operations()),
         cluster=is_cluster,
     )
-
-
-def _list_voters() -> list[str]:
-    """Return the voters, which include the nodes that are down."""
-    return list(current_services().cluster.get_statistics().get("voters") or ())

@@ -16,6 +16,7 @@ from acme_manager.domain.alerts.alert import AlertCount
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.errors import StillStarting, Unavailable
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.web.rendering.features import get_features_in_use
 
 HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",
@@ -70,10 +71,14 @@ class NavigationSection(msgspec.Struct, frozen=True):
 
 
 class Navigation(msgspec.Struct, frozen=True):
-    """The sidebar of one viewer. `counts` has the number of items on a page, by the page's address."""
+    """The sidebar of one viewer. `counts` has the number of items on a page, by the page's address.
+
+    The `unused_pages` are folded below the sections, until the installation uses their features.
+    """
 
     sections: Sequence[NavigationSection]
     counts: Mapping[str, int]
+    unused_pages: Sequence[MenuEntry]
 
     def count_items(self, section: NavigationSection) -> int:
         """Return the number beside a section: the sum of its pages' counts."""
@@ -165,7 +170,17 @@ _SECTIONS = (
 
 async def build_navigation(viewer: Viewer, alerts: AlertCount | None = None) -> Navigation:
     """Return the sidebar of a viewer. A page that lists the alerts passes their count."""
-    overview, *other_sections = list_navigation_sections(viewer)
+    uses = get_features_in_use()
+    is_used = {
+        "operations": uses.bulk_operations,
+        "approvals": uses.approvals,
+        "teams": uses.owners,
+        "offboarding": uses.offboarding,
+        "cluster": uses.cluster,
+    }
+    sections = list_navigation_sections(viewer)
+    unused_pages = [page for section in sections for page in section.pages if not is_used.get(page.address, True)]
+    overview, *other_sections = _select_pages(sections, is_used)
     counts = await _count_page_items(viewer)
     with suppress(Unavailable):
         # No page waits for a rebuild of the catalogue, only to show this number.
@@ -174,7 +189,7 @@ async def build_navigation(viewer: Viewer, alerts: AlertCount | None = None) -> 
     if alerts is not None:
         counts["./"] = alerts.total
         overview = replace(overview, count_severity=alerts.severity)
-    return Navigation([overview, *other_sections], counts)
+    return Navigation([overview, *other_sections], counts, unused_pages)
 
 
 def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
@@ -196,12 +211,17 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "notifications": viewer.is_admin_or_auditor,
         "cluster": viewer.sees_all,
     }
-    sections = []
-    for section in _SECTIONS:
-        pages = [page for page in section.pages if is_available.get(page.address, True)]
+    return _select_pages(_SECTIONS, is_available)
+
+
+def _select_pages(sections: Sequence[NavigationSection], is_selected: Mapping[str, bool]) -> list[NavigationSection]:
+    """Return the sections without the pages whose address maps to False, and without empty sections."""
+    selected = []
+    for section in sections:
+        pages = [page for page in section.pages if is_selected.get(page.address, True)]
         if pages:
-            sections.append(replace(section, pages=pages))
-    return sections
+            selected.append(replace(section, pages=pages))
+    return selected
 
 
 async def _count_page_items(viewer: Viewer) -> dict[str, int]:

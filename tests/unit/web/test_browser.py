@@ -18,7 +18,7 @@ async def test_browser_logs_in_and_out_and_shows_the_user() -> None:
         assert refused.wrong() == {"secret": "Enter a valid API key or token."}
 
         admin = await administrator(api)
-        assert (await admin.get()).id("status-title").text == "Ready for your first certificate"
+        assert (await admin.get()).id("status-title").text == "No active alerts"
         assert "Administrator" in (await admin.get()).id("account-menu").text
 
         alice = await owner(api, Scope.READ)
