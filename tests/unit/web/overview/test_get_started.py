@@ -54,7 +54,7 @@ async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> Non
             assert await get_next_step(admin) == "Add a host"
         report_host(api, ServedCertificateProbe(ok=True))
         assert await get_next_step(admin) == "Set up notifications"
-        await press(admin, "Dismiss Set up notifications")
+        await press(admin, "Dismiss")
         assert await get_next_step(admin) == ""
 
 
@@ -62,11 +62,11 @@ async def test_dismissal_applies_to_all_administrators_and_can_be_undone() -> No
     async with open_api() as api:
         admin = await administrator(api)
         colleague = await administrator(api)
-        await press(admin, "Dismiss Add DNS credentials")
+        await admin.submit((await admin.get()).form("get-started"), steps="dns")
         assert await get_next_step(colleague) == "Request a certificate"
         await press(colleague, "Restore Add DNS credentials")
         assert await get_next_step(admin) == "Add DNS credentials"
-        await press(admin, "Dismiss all")
+        await press(admin, "Dismiss")
         assert await get_next_step(colleague) == ""
 
 
@@ -102,5 +102,5 @@ async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_ch
         await api.world.certificates.request(ALICE, certificate_params())
         assert await get_next_step(admin) == "Fix the DNS credentials"
         await press(admin, "Dismiss Add a host")
-        await press(admin, "Dismiss Set up notifications")
+        await press(admin, "Dismiss")
         assert await get_next_step(admin) == ""
