@@ -34,7 +34,7 @@ from acme_manager.domain.audit.text import (
     format_audit_title,
     get_audit_result,
 )
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import DEFAULT_OWNER, CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StillStarting, StorageUnavailable
@@ -44,6 +44,7 @@ from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.downloads import get_csv_byte_order_mark
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.access.viewer import get_current_viewer, require_admin_or_auditor
+from acme_manager.web.rendering.features import get_features_in_use
 from acme_manager.web.rendering.page import (
     format_error_for_template,
     get_browser_time_zone,
@@ -233,26 +234,28 @@ def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
 def _describe_object(viewer: Viewer, token_names: Mapping[str, str], entry: AuditRecord) -> AuditObject:
     """Return an entry's object, with a link if it is a bulk operation, or a certificate or token that exists."""
     text = format_audit_object(entry, token_names)
+    if not get_features_in_use().owners:
+        text = text.removeprefix(f"{DEFAULT_OWNER}/")
     if entry.action.startswith("token.") and entry.object in token_names:
         return AuditObject(text, link=build_page_url("token", id=entry.object))
     if entry.action.startswith("operation.") and entry.object.isdecimal() and viewer.is_admin_or_auditor:
         return AuditObject(text, link=build_page_url("operation", id=entry.object))
     if entry.object and entry.action.startswith(("certificate.", "key.")):
         with suppress(StillStarting):
-            return _describe_certificate(viewer, entry)
+            return _describe_certificate(viewer, entry, text)
     return AuditObject(text)
 
 
-def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:
+def _describe_certificate(viewer: Viewer, entry: AuditRecord, text: str) -> AuditObject:
     certificate_id = CertificateId.from_key(entry.object)
     page_url = build_certificate_page_url(certificate_id)
     visible = current_services().certificates.actions.list(viewer.read_access, entry.object)
     if any(entry.object_uid in {"", certificate.ref.uid} for certificate in visible):
-        return AuditObject(entry.object, link=page_url)
+        return AuditObject(text, link=page_url)
     is_deletion = entry.action == DELETE_ACTION and not entry.refused
     if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):
-        return AuditObject(entry.object, restore_link=page_url)
-    return AuditObject(entry.object)
+        return AuditObject(text, restore_link=page_url)
+    return AuditObject(text)
 
 
 def _build_date_range_presets(now: datetime) -> Sequence[tuple[str, dict[str, str]]]:

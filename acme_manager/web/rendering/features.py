@@ -10,7 +10,7 @@ from quart import g
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.cluster import ClusterStatusView
-from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.certificates.certificate import DEFAULT_OWNER
 from acme_manager.domain.certificates.titles import FLASH_PARAMETER
 from acme_manager.errors import Unavailable
 from acme_manager.http_server.requests.query import list_sent_parameters
@@ -49,12 +49,12 @@ def _detect_features(viewer: Viewer) -> FeaturesInUse:
     services = current_services()
     is_cluster = len(ClusterStatusView().members) > 1  # including the nodes that are down
     if not viewer.sees_all:  # the layout must reveal nothing about other owners
-        return FeaturesInUse(owners=viewer.owner != "default" or bool(viewer.other_owners), cluster=is_cluster)
+        return FeaturesInUse(owners=viewer.owner != DEFAULT_OWNER or bool(viewer.other_owners), cluster=is_cluster)
     access = services.access
     config = services.settings.config
     size = services.installation_size
     return FeaturesInUse(
-        owners=bool(access.teams.list_teams()) or len(access.owners.list_owners() - {SERVER_OWNER}) > 1,
+        owners=not access.owners.find_default_owner() or bool(access.teams.list_teams()),
         approvals=access.approvals.is_in_use() or bool(config.acme_server.approval),
         offboarding=bool(config.ui.oidc or access.offboarding.users.list_offboarded()),
         labels=size.has_labels(),

@@ -12,6 +12,7 @@ from acme_manager.actions.reports.inventory import build_count_groups, count_dis
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.catalogue.row import WEAKNESSES
 from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.rendering.features import get_features_in_use
 from acme_manager.web.rendering.page import render_page_or_json
 
 routes = Blueprint("ui_inventory", __name__, url_prefix="/ui")
@@ -23,6 +24,8 @@ async def show_inventory_page() -> Response:
     viewer = await get_current_viewer()
     crypto_inventory = await current_services().catalogue.certificates.build_crypto_inventory(viewer.read_access)
     groups = build_count_groups(crypto_inventory, viewer)
+    if not get_features_in_use().owners:
+        groups = [group for group in groups if group.filter != "owner"]
     discovered = await count_discovered_weaknesses(viewer)
     return await render_page_or_json(
         "reports/inventory.html",

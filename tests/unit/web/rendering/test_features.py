@@ -97,7 +97,13 @@ async def test_small_overview_lists_certificates_and_their_pages_start_with_the_
         assert not overview.id("key-figures").text
 
         page = await admin.get(deployed.one("th").one("a")["href"])
-        assert [title.text for title in page.id("content").all("h2")] == ["Runs on", "Renewal", "Details", "Chain", "DANE"]
+        assert [title.text for title in page.id("content").all("h2")] == [
+            "Runs on",
+            "Renewal",
+            "Details",
+            "Chain",
+            "DANE",
+        ]
         assert "web1" in page.id("locations").text
 
 
