@@ -34,7 +34,7 @@ from acme_manager.domain.audit.text import (
     format_audit_title,
     get_audit_result,
 )
-from acme_manager.domain.certificates.certificate import DEFAULT_OWNER, CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StillStarting, StorageUnavailable
@@ -42,6 +42,7 @@ from acme_manager.http_server.requests.auth import require_scope
 from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.downloads import get_csv_byte_order_mark
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.access.viewer import get_current_viewer, require_admin_or_auditor
 from acme_manager.web.rendering.features import get_features_in_use
@@ -235,7 +236,7 @@ def _describe_object(viewer: Viewer, token_names: Mapping[str, str], entry: Audi
     """Return an entry's object, with a link if it is a bulk operation, or a certificate or token that exists."""
     text = format_audit_object(entry, token_names)
     if not get_features_in_use().owners:
-        text = text.removeprefix(f"{DEFAULT_OWNER}/")
+        text = shorten_id(text)
     if entry.action.startswith("token.") and entry.object in token_names:
         return AuditObject(text, link=build_page_url("token", id=entry.object))
     if entry.action.startswith("operation.") and entry.object.isdecimal() and viewer.is_admin_or_auditor:

@@ -84,6 +84,7 @@ async def test_bulk_operation_lifecycle() -> None:
         assert (record["id"], record["state"], record["left"]) == ("1", "aborted", 2)
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice", "bob")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import pytest
 
 from acme_manager.config.model import CommonConfig, DnsCredentials, DnsZone, IssuerConfig, SecretSource
 from acme_manager.config.ui import UiConfig
@@ -129,6 +130,7 @@ async def test_page_shows_each_issuers_challenge_and_whether_it_can_work(tmp_pat
         ]
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_plugins_show_checksum_missing_variables_and_last_run(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         plugin_service, description = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import attrs
+import pytest
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate
@@ -22,6 +23,7 @@ def order(api: Api, owner: str, domain: str, times: int = 1) -> None:
             api.world.progress.publish_step(requested.id, IssuanceStep.PRESENTED)
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_fullest_window_is_first_and_shows_reset_time() -> None:
     async with open_api(common=LIMITED) as api:
         order(api, "alice", "a.example")

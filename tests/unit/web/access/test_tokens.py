@@ -204,6 +204,7 @@ async def test_restricted_token_shows_its_restrictions() -> None:
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
     async with open_api() as api:
         old = Token(id="old", token_hash=hash_secret("s"), username="web", scope=(Scope.READ,), domains=("a.*", "b/"))

@@ -237,6 +237,7 @@ async def test_search_finds_key_types_and_fingerprints_in_any_spelling():
                 assert titles(await admin.get(f"certificates?q={spelling}")) == [expected], spelling
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_certificate_status_and_deployment_status_do_not_hide_each_other():
     valid = certificate("valid.example", issuer="test", age=10, fingerprint="new")
     failing = certificate("failing.example", issuer="test", age=10, fingerprint="new")

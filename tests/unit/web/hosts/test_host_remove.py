@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import AgentHostReport
@@ -80,6 +82,7 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         assert {entry["detail"] for entry in ended} == {"owner: alice; purpose: host localhost"}
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, certificate_params())

@@ -4,6 +4,7 @@ from datetime import timedelta
 from typing import Any
 
 import attrs
+import pytest
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import (
@@ -39,6 +40,7 @@ async def open_host_page(browser: Browser, name: str) -> Page:
     return await browser.get(link["href"])
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -> None:
     async with open_api() as api:
         for domain in ("a.example", "b.example"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from acme_manager.config.model import CommonConfig, NotificationReceiver, SecretSource
 from tests.parts.mailbox import SECRET, mailbox
 from tests.unit.api.world import open_api
@@ -32,6 +34,7 @@ async def test_test_notification_shows_result_without_receiver_url() -> None:
             assert "there is no connection to Vault" in page.root.text
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_missing_receivers_are_reported_and_configured_receivers_are_read_only() -> None:
     async with open_api() as api:
         browser = await administrator(api)
@@ -53,6 +56,7 @@ async def test_missing_receivers_are_reported_and_configured_receivers_are_read_
             assert "is defined in config.yml" in (await browser.get(address)).root.text
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_alerts_without_receiver_are_listed() -> None:
     teams = tuple(NotificationReceiver(name=one, to=MAIL_URL, owners=(f"{one}-*",)) for one in ("web", "mail"))
     everything = NotificationReceiver(name="operations", to=MAIL_URL)

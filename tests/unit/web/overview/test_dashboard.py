@@ -58,6 +58,7 @@ async def report_failed_health_checks() -> HealthResults:
     return {"forwarding": "no route", "dns route53": "lego provides it", "plugin hook": None, "storage disk": "full"}
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_healthy_overview_shows_next_renewals() -> None:
     async with open_api() as api:
         seed(api, 3)
@@ -299,6 +300,7 @@ async def test_alerts_are_ordered_by_user_impact() -> None:
         )
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_node_alerts_have_plain_descriptions() -> None:
     async with open_api_with_problems() as api:
         titles = list(alerts_by_title(await (await administrator(api)).get()))

@@ -47,6 +47,7 @@ async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_t
                 assert page.status == 200
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_section_tabs_are_shown_on_lists_and_depend_on_the_role() -> None:
     async with open_api() as api:
         admin = await administrator(api)

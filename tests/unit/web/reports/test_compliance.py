@@ -10,6 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import attrs
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -59,6 +60,7 @@ def read_counts(page: Page, card: str) -> Mapping[str, str]:
     return {row.one("th").text: row.all("td")[0].text for row in rows}
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await create_sample_certificates(api)
