@@ -21,7 +21,7 @@ METADATA, EVENTS = "/api/v1/certificate/metadata", "/api/v1/events"
 
 
 async def test_three_nodes_are_one_service(tmp_path: Path) -> None:
-    common, flags = {"audit_key_reads": True}, ("-check-token-interval=500ms",)
+    common, flags = {"audit_key_reads": True, "admin_key_downloads": True}, ("-check-token-interval=500ms",)
     async with open_cluster(tmp_path, common=common, flags=flags, a_day_later=True) as cluster:
         for scenario in (
             a_change_is_seen_on_every_node_whether_asked_for_or_due_or_made_by_hand,
@@ -120,8 +120,15 @@ async def a_key_that_any_node_has_handed_out_is_in_the_log_of_all(cluster: Clust
     for node in cluster.nodes:
         await eventually(partial(fetch, node))
     killed = cluster.others(leader)[0]
+    async with killed.anonymous(**AS_ADMINISTRATOR) as client:  # the leader serves an administrator's download
+        body = {"issuer": "web", "domain": "keys.example.test"}
+        key = await client.post("/api/v1/certificates/key", params={"owner": made.json()["owner"]}, json=body)
+    assert (key.text, key.headers["Cache-Control"]) == (made.json()["private_key"], "no-store")
     killed.program.kill()
     await cluster.start(killed)
+    async with leader.anonymous(**AS_ADMINISTRATOR) as client:
+        downloads = (await client.get("/api/v1/audit?action=key.download")).json()["entries"]
+    assert [entry["node"] for entry in downloads] == [leader.name]
 
     async def all_have() -> bool:
         return [await who_noted(node) for node in cluster.nodes] == [set(cluster.names)] * 3
