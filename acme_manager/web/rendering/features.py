@@ -10,11 +10,11 @@ from quart import g
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.cluster import ClusterStatusView
-from acme_manager.domain.certificates.certificate import DEFAULT_OWNER
 from acme_manager.domain.certificates.titles import FLASH_PARAMETER
 from acme_manager.errors import Unavailable
 from acme_manager.http_server.requests.query import list_sent_parameters
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.object_ids import DEFAULT_OWNER
 
 _NON_FILTER_PARAMETERS = frozenset({FLASH_PARAMETER, "sort"})
 
