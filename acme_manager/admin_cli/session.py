@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.contexts import Context, select_context
 from acme_manager.admin_cli.errors import CliError, NoAccess
-from acme_manager.admin_cli.output import Columns, print_items, print_json, print_line
+from acme_manager.admin_cli.output import Columns, is_terminal, print_items, print_json, print_line
+from acme_manager.object_ids import DEFAULT_OWNER
 
 _SERVER_OWNER = "acme-server"  # of the server's own certificates
 
@@ -59,6 +61,11 @@ class Session:
         except CliError:  # the answer only shortens the output, perhaps of a change that has succeeded
             return ""
 
+    @property
+    def hides_owner_column(self) -> bool:
+        """Whether tables omit a sole owner. Pipes keep a chosen owner, because existing scripts count the columns."""
+        return bool(self.sole_owner) if is_terminal(sys.stdout) else self.sole_owner == DEFAULT_OWNER
+
     def print_result(self, document: object, message: str) -> None:
         """Print the result of a change: the document with `--json`, and otherwise the message."""
         if self.json:
@@ -79,7 +86,7 @@ class Session:
             print_json(items)
             return
         owner_field = columns.get("Owner")
-        if items and isinstance(owner_field, str) and self.sole_owner:
+        if items and isinstance(owner_field, str) and self.hides_owner_column:
             owners = {item.get(owner_field) for item in items}
             if owners <= {self.sole_owner, _SERVER_OWNER, "", None}:
                 columns = {heading: source for heading, source in columns.items() if heading != "Owner"}

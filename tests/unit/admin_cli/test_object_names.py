@@ -14,7 +14,7 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.parts.admin_cli import run_cli
 from tests.unit.access import scene as scenes
 from tests.unit.access.scene import DOMAIN, HOST
-from tests.unit.admin_cli.cli import list_commands, list_options, open_cli, work_in_empty_folder  # noqa: F401 a fixture
+from tests.unit.admin_cli.cli import SHOP, list_commands, list_options, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.api.served import open_server
 
 UNWANTED_WORDS = re.compile(r"owner|\bteam\b|leader|default/|'default'", re.IGNORECASE)
@@ -70,6 +70,19 @@ async def test_id_never_selects_another_certificate_with_that_domain():
         await cli.run(f"certificate delete shop/{DOMAIN} --yes")
         await cli.run(f"certificate delete shop/{DOMAIN} --yes", expect=1)
         assert (await cli.json(f"certificate show {DOMAIN}"))["id"] == f"shop/test/{DOMAIN}"
+
+
+async def test_failed_first_order_is_found_by_its_domain():
+    async with open_cli() as cli:
+        await scenes.given_failed_request(cli.scene)
+        assert "the CA refuses" in await cli.text("certificate show failed.shop.example", expect=4)
+
+
+async def test_only_a_terminal_omits_the_column_of_a_chosen_owner(monkeypatch):
+    async with open_cli() as cli:
+        assert "OWNER" in await cli.text("certificate list", SHOP)
+        monkeypatch.setattr("acme_manager.admin_cli.session.is_terminal", lambda _stream: True)
+        assert "OWNER" not in await cli.text("certificate list", SHOP)
 
 
 async def test_unclear_owner_changes_nothing():
