@@ -131,6 +131,14 @@ class Person:
         self.page.get_by_role("button", name="Log in", exact=True).click()
         expect(self.page.locator("header.top")).to_be_visible()
 
+    def fill_owner(self, owner: str) -> None:
+        """Enter an owner. The field is folded away unless an earlier test has created a second owner."""
+        sections = self.page.locator("details:has(#separate-access), #separate-access")
+        field = self.page.get_by_label("Owner")
+        field.wait_for(state="attached")
+        sections.evaluate_all("(sections) => sections.forEach((section) => { section.open = true; })")
+        field.fill(owner)
+
     def clicks(self) -> int:
         """Return the number of clicks since the last call."""
         return int(self.page.evaluate(_COUNTED))

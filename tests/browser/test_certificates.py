@@ -68,7 +68,7 @@ def test_first_certificate_goes_from_empty_form_to_host(
     page = admin.page
     admin.go("certificate-request")
     admin.clicks()
-    page.get_by_label("Owner").fill("first")
+    admin.fill_owner("first")
     page.get_by_role("textbox", name="Domains").fill("https://host.example.test/, *.host.example.test")
     page.get_by_label("Issuer").select_option("pebble")
     page.get_by_role("button", name="Request certificate").click()

@@ -177,8 +177,8 @@ def test_selection_survives_search_pagination_and_navigation(anna: Person) -> No
 def test_back_and_reload_restore_input_without_resubmitting(anna: Person) -> None:
     page, hosts = anna.page, anna.page.get_by_role("link", name="Hosts", exact=True)
     anna.go("token-create")
-    page.get_by_label("Owner").fill("alice")
     page.locator("#advanced > summary").click()
+    anna.fill_owner("alice")
     page.get_by_label("Valid for").fill("soon")
     with anna.foreseeing(400):
         page.get_by_role("button", name="Create token").click()
@@ -312,3 +312,11 @@ def test_startup_page_reloads_when_state_is_loaded(anna: Person, office: Backsta
     anna.foreseen.add(503)  # a last poll may be in progress
     expect(anna.page.get_by_role("heading", level=1)).to_have_text("Certificates")
     assert anna.clicks() == 0
+
+
+@pytest.mark.parametrize(("width", "height"), [(1440, 800), (390, 800)])
+def test_button_of_each_creation_form_is_in_view(anna: Person, width: int, height: int) -> None:
+    anna.page.set_viewport_size({"width": width, "height": height})
+    for address in ("certificate-request", "certificate-import", "endpoint-form", "host-add", "token-create"):
+        anna.go(address)
+        expect(anna.page.locator("main form button.primary").first).to_be_in_viewport(ratio=1)

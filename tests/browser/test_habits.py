@@ -24,7 +24,7 @@ def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin:
     page.add_init_script("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
     page.clock.install()
     admin.go("token-create")
-    page.get_by_label("Owner").fill("stopped")
+    admin.fill_owner("stopped")
     page.locator("#in-scope-read").check()
     create = page.get_by_role("button", name="Create token")
     slow = list[Route]()

@@ -177,7 +177,7 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
         person.go("certificate?owner=alice&issuer=pebble&domain=nobody.example.test")
     problems["not found"] = violations(page) + seen_on_phone(person)
     person.go("certificate-request")
-    page.get_by_label("Owner").fill("a/b")
+    person.fill_owner("a/b")
     page.get_by_role("textbox", name="Domains").fill("not a name")
     page.get_by_label("Issuer").select_option("pebble")
     with person.foreseeing(400):

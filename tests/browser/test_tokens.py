@@ -22,8 +22,8 @@ def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backsta
     admin.go()
     admin.navigate("Settings", "Tokens")
     page.get_by_role("link", name="New token").click()
-    page.get_by_label("Owner").fill("tokentest")
     page.locator("#advanced > summary").click()
+    admin.fill_owner("tokentest")
     page.get_by_label("Description").fill("Anna, laptop")
     page.get_by_label("Create", exact=True).check()
     page.get_by_label("Allowed names").fill("*.shop.example.test")
@@ -87,7 +87,7 @@ def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Sta
 def test_invalid_form_marks_field_and_keeps_input(admin: Person) -> None:
     page = admin.page
     admin.go("token-create")
-    page.get_by_label("Owner").fill("typed/owner")
+    admin.fill_owner("typed/owner")
     with admin.foreseeing(400):
         page.get_by_role("button", name="Create token").click()
         expect(page.get_by_role("alert")).to_be_visible()
