@@ -42,6 +42,7 @@ from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.http_server.endpoint import current_server_endpoint
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.object_ids import DEFAULT_OWNER
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.services.access.token_installs import apply_installs
 from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, get_sent_installs, token_to_params
@@ -299,6 +300,7 @@ async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     return await render_page(
         "tokens/revoke.html",
         viewer,
+        confirmation=_get_revocation_confirmation(token),
         token=token,
         token_version=version,
         impact=impact,
@@ -312,7 +314,7 @@ async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     token = _get_managed_token(viewer, form)
     add_token_owner_to_audit_entry(token)
     if form["typed"] != token.username.strip():  # the forms of earlier releases ask for the owner
-        form.require_typed_confirmation(token.token_name or token.username)
+        form.require_typed_confirmation(_get_revocation_confirmation(token))
     await current_services().access.tokens.revoke_token(token.id, expected_version=form["known"])
     return redirect_to("tokens", flash="token-revoked")
 
@@ -341,6 +343,11 @@ def _enforce_team_token_rules(viewer: Viewer, params: TokenParams) -> TokenParam
     if params.rate_limit_window or params.rate_limit_max_requests:
         raise InvalidRequest("only administrators can set the rate limit of a token", "rate_limit_max_requests")
     return attrs.evolve(params, purpose=append_creator_to_purpose(params.purpose, viewer.name))
+
+
+def _get_revocation_confirmation(token: Token) -> str:
+    """Return the text that the user types to revoke a token."""
+    return token.token_name or ("revoke" if token.username == DEFAULT_OWNER else token.username)
 
 
 def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:

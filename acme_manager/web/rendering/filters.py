@@ -40,6 +40,7 @@ from acme_manager.domain.times import (
     parse_timestamp,
 )
 from acme_manager.errors import InvalidRequest
+from acme_manager.object_ids import shorten_id
 from acme_manager.web.rendering.paging import format_page_cursor
 
 _LEADING_DOMAIN_OR_URL = re.compile(r"\S*[.:/]\S")
@@ -205,6 +206,7 @@ def explain_unmatchable_pattern(pattern: str, field: str) -> str:
 
 
 FILTERS: Mapping[str, Callable[..., Any]] = {
+    "short_id": shorten_id,
     "instant": format_absolute_time,
     "condition": get_condition_label,
     "status": describe_health,

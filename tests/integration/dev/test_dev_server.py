@@ -22,6 +22,8 @@ from tests.parts.manual import run_for_dev
 from tests.parts.program import free_port
 from tests.parts.tls import self_signed
 
+ONE_OWNER_PAGE = "docs/getting-started/wildcard-dns-01.md"  # needs a server on which no other page has added an owner
+
 
 async def paste(line: str) -> dict[str, object]:
     done = await trio.run_process(["bash", "-c", line], capture_stdout=True, env={"PATH": os.environ["PATH"]})
@@ -52,7 +54,7 @@ async def test_first_certificate_is_issued_and_printed_and_documented_commands_w
             ["bash", "-c", certbot], capture_stdout=True, capture_stderr=True, env={"PATH": path}
         )
         assert "Successfully received certificate" in done.stdout.decode()
-        assert await run_for_dev(tmp_path, server.variables, pages())
+        assert await run_for_dev(tmp_path, server.variables, [page for page in pages() if page != ONE_OWNER_PAGE])
         openbao = server.openbao
         assert await server.stop() == 0
     await until_gone(openbao)
@@ -66,6 +68,7 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
     async with dev_server(tmp_path / "tmp", *options) as first:
         await first.listen(until=READY)
         issued = await paste(first.curl_lines[0])
+        assert await run_for_dev(tmp_path, first.variables, [ONE_OWNER_PAGE])
         assert await first.stop() == 0
     async with dev_server(tmp_path / "tmp", *options, "-dev.first-certificate=") as second:
         await second.listen(until=READY)

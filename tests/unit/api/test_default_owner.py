@@ -9,9 +9,8 @@ import trio
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import ADMIN, Api, open_api
 
-ADMIN = {"X-API-Key": "admin"}
 CERTIFICATE = {"domain": "example.com", "issuer": "test"}
 CREATIONS = {
     "certificate": CERTIFICATE,

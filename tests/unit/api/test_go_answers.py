@@ -104,6 +104,9 @@ MEANT: Mapping[str, Mapping[str, str]] = {
     "the list of valid scopes includes the new scope `report`": {
         "token, bad scope": "400 invalid scope value 'write', must be in [create read update delete report]"
     },
+    "the owner is needed only if there are several, which are listed": {
+        "token, no username": "400 missing 'username': there are several owners, so specify one of new, ops, web"
+    },
     "the parameter that is missing is the one that is named": {
         "token, no scope": "400 missing/empty 'scope' parameter: "
         "list at least one of create, read, update, delete, report"

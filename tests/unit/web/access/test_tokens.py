@@ -80,6 +80,7 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -
         again = response.form(form.action).values
         assert {name: again[name] for name in INVALID_VALUES} == INVALID_VALUES
         assert [token for _, token in api.world.state.tokens.items()] == [before]
+        api.token(username="second")
         nobody = await admin.submit(form, username="")
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
 

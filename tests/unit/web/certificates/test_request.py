@@ -114,6 +114,7 @@ async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() ->
         admin = await administrator(api)
         page = await admin.get("certificate-request?domain=example.com&issuer=test")
         assert [option["value"] for option in page.id("suggestions-owner").all("option")] == ["bob"]
+        api.token(username="second")
         for invalid in ("", "../bob", "a/b"):
             refused = await send(admin, owner=invalid)
             assert (refused.status, list(refused.wrong())) == (400, ["owner"])
