@@ -28,7 +28,7 @@ def split_owner_of_address(text: str, owner: str | None) -> tuple[str | None, st
 def format_owner(owner: str | None) -> str:
     """Return an owner for display, or nothing if the caller sees no other owner."""
     session: Session = click.get_current_context().obj
-    return owner if owner and (session.json or owner != session.sole_owner) else ""
+    return owner if owner and (session.json or owner != session.hidden_owner) else ""
 
 
 def format_with_owner(name: str, owner: str) -> str:

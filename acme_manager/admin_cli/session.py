@@ -54,17 +54,16 @@ class Session:
         return self.client
 
     @cached_property
-    def sole_owner(self) -> str:
-        """The only owner that the caller can see. Empty if there are several, or if the server doesn't tell."""
+    def hidden_owner(self) -> str:
+        """The owner that the output omits, because the caller can see no other owner. Otherwise empty.
+
+        Piped output keeps every owner but `default`, because existing scripts rely on its columns and fields.
+        """
         try:
-            return str(self.client.get("/whoami").get("default_owner", ""))
+            owner: str = self.client.get("/whoami").get("default_owner", "")
         except CliError:  # the answer only shortens the output, perhaps of a change that has succeeded
             return ""
-
-    @property
-    def hides_owner_column(self) -> bool:
-        """Whether tables omit a sole owner. Pipes keep a chosen owner, because existing scripts count the columns."""
-        return bool(self.sole_owner) if is_terminal(sys.stdout) else self.sole_owner == DEFAULT_OWNER
+        return owner if owner == DEFAULT_OWNER or is_terminal(sys.stdout) else ""
 
     def print_result(self, document: object, message: str) -> None:
         """Print the result of a change: the document with `--json`, and otherwise the message."""
@@ -86,9 +85,9 @@ class Session:
             print_json(items)
             return
         owner_field = columns.get("Owner")
-        if items and isinstance(owner_field, str) and self.hides_owner_column:
+        if items and isinstance(owner_field, str) and self.hidden_owner:
             owners = {item.get(owner_field) for item in items}
-            if owners <= {self.sole_owner, _SERVER_OWNER, "", None}:
+            if owners <= {self.hidden_owner, _SERVER_OWNER, "", None}:
                 columns = {heading: source for heading, source in columns.items() if heading != "Owner"}
         print_items(items, columns, empty=empty)
 

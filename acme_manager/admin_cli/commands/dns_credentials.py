@@ -78,7 +78,7 @@ def list_credentials(session: Session) -> None:
     }
     empty = "No DNS credentials. To add credentials, see 'acme-manager dns create --help'."
     entries = session.admin_client.get_all("/dns/credentials")
-    if session.hides_owner_column and not any(entry["owners"] for entry in entries):
+    if session.hidden_owner and not any(entry["owners"] for entry in entries):
         columns = {heading: source for heading, source in columns.items() if heading != "Owners"}
     session.print_list(entries, columns, empty=empty)
 
