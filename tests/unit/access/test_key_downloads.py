@@ -100,3 +100,15 @@ async def test_own_key_stays_on_the_server():
         response = await api.client.put(f"/api/v1/certificate?owner={SERVER_OWNER}", json=edit, headers=ADMIN)
         assert response.status_code == 400
         assert "acme_server.url" in (await response.get_json())["detail"]
+
+
+@pytest.mark.parametrize(("role", "status", "listed_keys"), [("administrator", 200, 1), ("viewer", 403, 0)])
+async def test_invited_user_gets_keys_only_as_an_administrator(role, status, listed_keys):
+    async with open_site() as (api, _):
+        invitation = await api.client.post("/api/v1/users", json={"name": "Anna", "role": role}, headers=ADMIN)
+        code = (await invitation.get_json())["link"].partition("code=")[2]
+        accepted = await api.client.post("/api/v1/users/accept", json={"code": code})
+        anna = {"X-API-Key": (await accepted.get_json())["api_key"]}
+        assert (await api.client.post(KEY, json=CERTIFICATE, headers=anna)).status_code == status
+        review = await api.client.get("/api/v1/access-review?api_key=Anna", headers=ADMIN)
+        assert (await review.get_json())["downloadable_keys"]["total"] == listed_keys
