@@ -141,7 +141,9 @@ async def test_restricted_token_sees_all_certificates_it_covers() -> None:
         limited = await owner(api, domains=("mine*",), limits_reading=True)
         whole = await owner(api, Scope.READ, Scope.CREATE, Scope.UPDATE, Scope.DELETE)
         for path, route in get_routes(api):
-            if path not in {"events", "audit"} and route.who is not Role.ADMIN:
+            if path == "alert-silence":  # the token sees the alert, but a silence applies to the whole owner
+                assert (await limited.json(address_of(path, route, OWN.place))).status == 403
+            elif path not in {"events", "audit"} and route.who is not Role.ADMIN:
                 address = address_of(path, route, OWN.place)
                 assert words_of(await limited.json(address)) == words_of(await whole.json(address)), address
 
