@@ -206,6 +206,7 @@ def test_source_with_most_pending_accounts_is_evicted(
     assert choose_account_to_evict([client_at(*fields) for fields in pending], client_at(*new)).created_at == expected
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
     async with open_audited(approval=True) as server:
         api = Api(world=server.world, services=server.world.services, app=server.http.app)  # type: ignore[arg-type]

@@ -90,6 +90,7 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
     ("address", "total"),
     [("certificates?label=env%3Dprod", 2), ("certificates?sort=expires&q=web", 2), ("certificates", 3)],
 )
+@pytest.mark.usefixtures("full_layout")
 async def test_all_matches_are_selected_without_script_and_forms_lead_back_to_the_filtered_list(address, total) -> None:
     async with open_api() as api:
         await create_certificates(api, web1="env=prod", web2="env=prod", db="env=test")

@@ -84,6 +84,7 @@ def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_g
         assert not build_installation_guides(replace(PLAIN, **others), ServerEndpoint("https://acme.test"))
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, certificate_params())

@@ -101,6 +101,5 @@ async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_ch
         api.world.issuer_health.record_check("test", None)
         await api.world.certificates.request(ALICE, certificate_params())
         assert await get_next_step(admin) == "Fix the DNS credentials"
-        await press(admin, "Dismiss Add a host")
-        await press(admin, "Dismiss")
+        await admin.submit((await admin.get()).form("get-started"), steps="host notifications")
         assert await get_next_step(admin) == ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
@@ -146,6 +147,7 @@ async def test_token_form_names_what_is_missing_to_cover_a_certificate(tmp_path)
         assert "more.shop.example" not in await read_page(scene, address, Principal.OTHER_MEMBER)
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_all_matches_of_a_search_have_the_same_actions_as_selected_rows(tmp_path):
     async with open_scene(tmp_path) as scene:
         serials = []

@@ -1,11 +1,12 @@
-"""Fixtures of the web UI's tests."""
+"""Fixtures of the unit tests."""
+
+from importlib import import_module
 
 import pytest
-
-from acme_manager.web.rendering import features
 
 
 @pytest.fixture
 def full_layout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the pages show every feature, as in a large installation."""
+    features = import_module("acme_manager.web.rendering.features")  # most tests never load the server
     monkeypatch.setattr(features, "_detect_features", lambda _viewer: features.FeaturesInUse())
