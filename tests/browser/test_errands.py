@@ -200,7 +200,7 @@ def test_key_compromise_preview_takes_two_clicks(anna: Person) -> None:
     page = anna.page
     anna.go("operations")
     page.get_by_role("link", name="Private keys were compromised").click()
-    page.get_by_label("Owners").fill("alice")
+    page.get_by_label("Labels").fill("env=prod")
     page.get_by_role("button", name="Preview").click()
     expect(page.locator("#preview-details")).to_contain_text("Key compromise")
     assert anna.clicks() == 2

@@ -227,9 +227,12 @@ async def show_audit_verification() -> Response:
 
 def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
     """Return the options of the event filter, including a single action that a link has selected."""
-    if selected_action in AUDIT_ACTIONS and selected_action not in dict(_EVENT_FILTER_OPTIONS):
-        return (*_EVENT_FILTER_OPTIONS, (selected_action, AUDIT_ACTIONS[selected_action].label))
-    return _EVENT_FILTER_OPTIONS
+    options = dict(_EVENT_FILTER_OPTIONS)
+    if not get_features_in_use().owners and selected_action != "team":
+        del options["team"]
+    if selected_action in AUDIT_ACTIONS:
+        options.setdefault(selected_action, AUDIT_ACTIONS[selected_action].label)
+    return list(options.items())
 
 
 def _describe_object(viewer: Viewer, token_names: Mapping[str, str], entry: AuditRecord) -> AuditObject:

@@ -149,6 +149,7 @@ async def show_certificates_page() -> Response:
     columns = parse_selected_columns(requested_columns or request.cookies.get(_COLUMNS_COOKIE, ""), viewer.sees_all)
     requested_columns = ",".join(columns) if requested_columns else ""  # for links
     link_parameters = filters | {"columns": requested_columns}
+    offers_owner_column = viewer.sees_all and (get_features_in_use().owners or "owner" in columns)
     all_matches_fields = None
     if viewer.admin and table_query.select_all:
         all_matches_fields = await _build_fields_for_all_matches(query, result.total, is_filtered=bool(filters))
@@ -173,7 +174,7 @@ async def show_certificates_page() -> Response:
         link_parameters=link_parameters | {"limit": query.limit if query.limit != DEFAULT_PAGE_SIZE else None},
         sort=f"-{query.sort}" if query.descending else query.sort,
         columns=[_ALL_COLUMNS[key] for key in columns],
-        column_options=[(column.key, column.label) for column in list_available_columns(viewer.sees_all)[1:]],
+        column_options=[(column.key, column.label) for column in list_available_columns(offers_owner_column)[1:]],
         page_size_options=[(size, size) for size in sorted({*PAGE_SIZES, query.limit})],
         select_all=table_query.select_all,
         all_matches_fields=all_matches_fields,

@@ -9,9 +9,12 @@ import pytest
 import trio
 import trio.testing
 
+from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
+from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import certificate_params
 from tests.unit.web.browser import Element, Page, administrator, owner
 from tests.unit.web.small_installation import fill_small_installation
 
@@ -120,6 +123,16 @@ async def test_columns_and_filters_appear_when_needed() -> None:
 
         api.world.state.publish_certificate(certificate("b.example", "bob", labels="stage=test"))
         assert {"Owner", "Labels"} <= set(list_columns(await admin.get("certificates")))
+
+
+async def test_server_certificate_does_not_count_as_a_second_owner() -> None:
+    async with open_api() as api:
+        await fill_small_installation(api)
+        own_certificate = certificate_params(domain="acme.example", name=API_CERTIFICATE_NAME)
+        await api.world.certificates.request(SERVER_CALLER, own_certificate)
+        page = await (await administrator(api)).get()
+        assert "Owner" not in list_columns(page)
+        assert page.id("certificates").all(data_label="Runs on")[0].text == "This server"
 
 
 async def test_layout_does_not_alternate_and_reveals_nothing_to_an_owner() -> None:
