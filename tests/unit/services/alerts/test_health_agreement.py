@@ -435,6 +435,7 @@ async def test_deleted_certificate_on_a_host_counts_as_a_problem_of_the_host() -
         assert (await fleet.read("/api/v1/status"))["health"]["at_risk"] == 1
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_discovered_outage_reaches_its_reporter_but_not_other_owners_or_the_public() -> None:
     async with open_fleet() as fleet:
         await fleet.discover(-DAY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Scope
@@ -183,6 +184,7 @@ async def test_audit_chain_can_be_verified() -> None:
         assert end in (await admin.get("audit-csv")).body.splitlines()[-1]
 
 
+@pytest.mark.usefixtures("full_layout")
 async def test_event_filters_match_the_groups_of_actions() -> None:
     async with open_api() as api:
         options = (await (await administrator(api)).get("audit")).id("in-action").all("option")
