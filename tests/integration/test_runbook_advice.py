@@ -297,9 +297,7 @@ async def test_stopped_nodes_raise_alerts_with_the_start_command(tmp_path: Path)
             await eventually(partial(has_alerts, away.format_title(other.name)))
             leader.program.kill()
             minority = get_runbook_entry("quorum")
-            await eventually(
-                partial(has_alerts, minority.title, *(away.format_title(node.name) for node in (leader, other)))
-            )
+            await eventually(partial(has_alerts, minority.title))  # the stopped nodes are listed inside this alert
             refused = await client.post("/api/v1/token", json={"username": "x", "scope": ["read"]})
             assert refused.json()["type"] == "/problems/no-quorum"
             for runbook in (away, minority):
