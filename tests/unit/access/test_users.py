@@ -188,6 +188,7 @@ async def test_restored_users_wait_for_the_review_and_restored_links_end():
         assert await list_statuses(api) == {"anna": "suspended", "ben": "link_expired"}
         await call(api, "POST", "/restore-review/complete", key=key, status=401)
         assert "anna" in str((await call(api, "GET", "/restore-review"))["entries"])
+        assert "can log in again" in (await (await administrator(api)).get("restore-review")).text
         await api.services.access.restore_reviews.complete_review()
         await call(api, "GET", "/whoami", key=key)
         await accept(api, unused, status=401)
