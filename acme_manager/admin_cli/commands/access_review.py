@@ -5,6 +5,7 @@ from __future__ import annotations
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.output import Columns, print_line, print_note, print_section
 from acme_manager.admin_cli.text import format_count, format_relative_time, format_time
+from acme_manager.object_ids import DEFAULT_OWNER
 
 
 def _describe_use(token: JsonObject) -> str:
@@ -44,7 +45,10 @@ def print_access_review(review: JsonObject) -> None:
     """Print the credentials and the private keys in an access review."""
     if not (review["tokens"] or review["acme_accounts"] or review["install_commands"]):
         print_line("No tokens, ACME accounts or install commands.")
-    print_section("Tokens", review["tokens"], _TOKEN_COLUMNS)
+    token_columns = dict(_TOKEN_COLUMNS)
+    if all(token["owner"] == DEFAULT_OWNER for token in review["tokens"]):
+        del token_columns["Owner"]
+    print_section("Tokens", review["tokens"], token_columns)
     print_section("ACME accounts", review["acme_accounts"], _ACCOUNT_COLUMNS)
     print_section("Install commands", review["install_commands"], _INSTALL_COMMAND_COLUMNS)
     _print_certificates("Private keys that could have been downloaded", review["downloadable_keys"])

@@ -12,10 +12,11 @@ import msgspec
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import LoginSession
-from acme_manager.domain.access.token import clean_pasted_secret, generate_token_secret
+from acme_manager.domain.access.token import generate_token_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import STANDALONE
+from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import Grouped
