@@ -8,15 +8,17 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.alerts import collect_visible_alerts, find_outage_cause
+from acme_manager.actions.alerts import build_reader, collect_visible_alerts, find_outage_cause
 from acme_manager.actions.health import report_visible_health
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.forecast import PredictedOutage
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, describe_route
 from acme_manager.http_server.requests.auth import require_api_key, require_token_or_api_key
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.alerts.forecasts import build_forecast
+from acme_manager.services.alerts.forecasts import build_forecast, explain_outage
 
 routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 
@@ -60,8 +62,7 @@ async def read_forecast() -> Response:
     body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:
-        overview = await collector.catalogue.build_overview(viewer.read_access)
-        explanation = await find_outage_cause(viewer, await collect_visible_alerts(viewer, overview), outage)
+        explanation = await _explain(viewer, outage)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
             body,
@@ -74,3 +75,12 @@ async def read_forecast() -> Response:
             advice=explanation.detail,
         )
     return json_response(body)
+
+
+async def _explain(viewer: Viewer, outage: PredictedOutage) -> Alert:
+    """Return an outage's cause. Alerts take another pass over all certificates, so they are built only if needed."""
+    services = current_services().alerts
+    if outage.crl_issuer or (outage.obstacle and not services.obstacles.is_active(outage.obstacle)):
+        overview = await services.collector.catalogue.build_overview(viewer.read_access)
+        return await find_outage_cause(viewer, await collect_visible_alerts(viewer, overview), outage)
+    return await explain_outage(services.collector, services.obstacles, outage, (), build_reader(viewer))

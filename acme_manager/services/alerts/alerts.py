@@ -73,5 +73,7 @@ async def _assess(state: NodeState, overview: DashboardOverview) -> Assessment:
     problems = await link_problems({**found, **remaining}, state)
     has_failed_rule = any(problem.code == FAILED_RULE_CODE for problem in problems)
     is_complete = not has_failed_rule and overview.problem_count <= len(overview.problems)
-    listed = await add_blocked_renewals(ProblemList(problems, state.now, is_complete), health.certificates)
+    listed = await add_blocked_renewals(
+        ProblemList(problems, state.now, is_complete), health.certificates, state.forecast
+    )
     return Assessment(listed, health.totals, state.forecast)

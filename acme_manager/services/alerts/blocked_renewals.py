@@ -11,6 +11,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url, format_certificate_title
@@ -26,7 +27,9 @@ from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.util.concurrency import CooperativeIterator
 
 
-async def add_blocked_renewals(found: ProblemList, unhealthy_rows: Sequence[CatalogueRow]) -> ProblemList:
+async def add_blocked_renewals(
+    found: ProblemList, unhealthy_rows: Sequence[CatalogueRow], forecast: OutageForecast
+) -> ProblemList:
     """Return the list with one problem for each owner and hidden blocker, until a failed renewal takes its place."""
     blockers = dict[str, Problem]()  # by the key that health reasons have
     notified_owners = defaultdict[str, set[str]](set)  # by the key of a root
@@ -38,7 +41,8 @@ async def add_blocked_renewals(found: ProblemList, unhealthy_rows: Sequence[Cata
             blockers[problem.key.removeprefix(FORECAST_ALERT_PREFIX)] = problem
     certificates = defaultdict[tuple[str, str], list[Certificate]](list)  # by owner and blocker
     outage_times = dict[tuple[str, str], datetime]()
-    async for row in CooperativeIterator(unhealthy_rows if blockers else ()):
+    has_blocked_rows = any(key in forecast.obstacles for key in blockers)
+    async for row in CooperativeIterator(unhealthy_rows if has_blocked_rows else ()):
         for reason in row.health.reasons:
             if reason.code == ReasonCode.RENEWAL_BLOCKED and reason.outage_at and reason.alert_key in blockers:
                 share = (row.certificate.owner, reason.alert_key)

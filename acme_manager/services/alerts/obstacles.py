@@ -120,6 +120,10 @@ class RenewalObstacleTracker:
             if key not in deadlines:
                 yield replace(self._get_reason(key), outage_at=datetime.fromtimestamp(outage_time, UTC))
 
+    def is_active(self, key: str) -> bool:
+        """Return True if a rule reports the obstacle as a problem that blocks renewals."""
+        return key in self._problems
+
     def describe_cause(self, key: str, reader: Reader) -> Alert:
         """Describe the problem behind an obstacle, in general words if the reader may not see the problem."""
         problem = self._find_problem(key)
@@ -147,7 +151,7 @@ class RenewalObstacleTracker:
 
     def _build_reason(self, key: str, reader: Reader) -> HealthReason:
         cause = self.describe_cause(key, reader)
-        has_alert = cause.key in self._problems
+        has_alert = self.is_active(cause.key)
         return HealthReason(
             code=ReasonCode.RENEWAL_BLOCKED,
             message=format_as_sentence(cause.title),
