@@ -39,12 +39,13 @@ class InstallationSize:
 
     @property
     def is_large(self) -> bool:
-        """Whether the installation has many certificates."""
+        """Whether the installation has many certificates. Raises Unavailable."""
         threshold = SMALL_BELOW_CERTIFICATES if self._was_large else LARGE_FROM_CERTIFICATES
         return len(self._state.certificates) >= threshold
 
     @property
     def _was_large(self) -> bool:
+        self._records.require_loaded()
         return bool(self._records.table.get(_IS_LARGE_KEY))
 
     def has_labels(self) -> bool:
@@ -57,7 +58,7 @@ class InstallationSize:
         changed = WakeupEvent()
         with self._state.certificates.watch_changes(lambda _key: changed.notify()):
             while True:
-                if self.is_large != self._was_large and self._records.is_supported:
-                    with suppress(Unavailable):  # the next leader stores the class
+                with suppress(Unavailable):  # the next change or the next leader stores the class
+                    if self.is_large != self._was_large and self._records.is_supported:
                         self._records.put(_IS_LARGE_KEY, self.is_large)
                 await changed.wait()
