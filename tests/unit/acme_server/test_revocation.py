@@ -258,7 +258,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             (alert,) = (
                 await compute_notified_alerts(services.alerts.collector, lambda owner: owner == "alice")
             ).values()
-            assert "revoked" in alert.title
+            assert alert.title == f"Revoked: {WWW}"
 
         # The same key gets no other certificate, and a new one ends the problem.
         if case.made == "client":
