@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any
 
@@ -25,7 +26,7 @@ from acme_manager.domain.certificates.names import clean_pasted_name, parse_iden
 from acme_manager.domain.health.condition import ConditionRemedy
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.errors import AcmeManagerError, InvalidRequest
+from acme_manager.errors import AcmeManagerError, InvalidRequest, Unavailable
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.services.health.checks import PluginStatus
@@ -272,6 +273,8 @@ async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) 
     # A test for a foreign zone or for a chosen owner can fail although the credentials work.
     is_conclusive = result.ok or (credentials is not None and domain in credentials.zones and not owner)
     record_dns_test(result, credentials if is_conclusive else None)
+    if result.ok and credentials is not None:
+        await retry_rejected_renewals(provider)
     return result
 
 
@@ -281,6 +284,15 @@ def record_dns_test(result: DnsTestResult, credentials: DnsCredentials | None) -
     current_request().failure = result.error
     if credentials is not None:
         current_services().issuer_settings.dns_status.record_test(credentials, result.domain, result.error)
+
+
+async def retry_rejected_renewals(name: str) -> None:
+    """After DNS credentials have passed a test, end the backoff of the renewals that failed for their rejection."""
+    services = current_services()
+    if services.issuer_settings.dns_status.get_failures_by_zone(name):
+        return
+    with suppress(Unavailable):  # no longer the leader, so the backoff stays
+        await services.certificates.actions.retry_renewals_with_credentials(name)
 
 
 async def write_test_record(

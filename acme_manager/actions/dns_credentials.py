@@ -9,7 +9,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.actions.dns import DnsTestResult, record_dns_test, write_test_record
+from acme_manager.actions.dns import DnsTestResult, record_dns_test, retry_rejected_renewals, write_test_record
 from acme_manager.config.dns_provider_forms import DnsProviderForm
 from acme_manager.config.model import DnsCredentials
 from acme_manager.config.stored_dns_credentials import (
@@ -119,6 +119,7 @@ async def save_dns_credentials_with_audit(
     await service.losses.record(losses)
     if test is not None:
         service.dns_status.record_test(build_dns_credentials(name, credentials), test.domain, test.error)
+        await retry_rejected_renewals(name)
     current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
     return replace(get_dns_credentials(name), impact=impact, test=test or msgspec.UNSET), previous is None
 
@@ -146,6 +147,8 @@ async def run_dns_credentials_test(name: str) -> DnsTestResult:
         record_dns_test(result, credentials)
     summary = _summarize_tests(credentials, results)
     record_dns_test(summary, credentials)
+    if summary.ok:
+        await retry_rejected_renewals(name)
     return summary
 
 

@@ -62,15 +62,20 @@ _PAGE_REFERENCE = re.compile(
     re.VERBOSE,
 )
 _CLAUSE_END = re.compile(r"[.:;] ")
+_CSR_REFERENCES = (
+    "Choose Renew for the certificate to get a CSR,",
+    "On the certificate's page, choose Renew: get a CSR,",  # from older servers
+)
 _OTHER_REFERENCES = {
     "Under Certificates > Discovered,": "List the certificates with 'acme-manager discovery list'. Then",
-    "On the certificate's page, choose Renew: get a CSR,": "Get a CSR with 'acme-manager certificate csr',",
     "certificate on its page": "certificate on the certificate's page",
 }
 
 
-def adapt_advice_to_terminal(text: str) -> str:
+def adapt_advice_to_terminal(text: str, csr_command: str = "acme-manager certificate csr NAME") -> str:
     """Return a text from the server with commands in place of the web UI's pages and buttons."""
+    for reference in _CSR_REFERENCES:
+        text = text.replace(reference, f"Get a CSR with '{csr_command}',")
     for reference, replacement in _OTHER_REFERENCES.items():
         text = text.replace(reference, replacement)
     return _PAGE_REFERENCE.sub(_replace_page_reference, text)

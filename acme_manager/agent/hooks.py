@@ -37,6 +37,7 @@ from acme_manager.agent.state.model import (
 from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.hosts.host_report import FAILED_RELOAD_ERROR
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
@@ -141,10 +142,7 @@ class HookRunner:
         }
         if errors:
             summary = errors[0].partition(": ")[0]  # the output may contain secrets, and the server gets this text
-            reason = (
-                f"services may still use an earlier version of the certificate, because {summary}: see the agent's log "
-                "for the command's output"
-            )
+            reason = f"{FAILED_RELOAD_ERROR}, because {summary}: see the agent's log for the command's output"
             updated = {identity: attrs.evolve(deployment, why=reason) for identity, deployment in previous.items()}
         await self._save_deployments(updated)
         return errors

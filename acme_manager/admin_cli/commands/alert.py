@@ -53,6 +53,13 @@ def _describe_consequences(alert: JsonObject) -> list[str]:
     return lines
 
 
+def _describe_fix(alert: JsonObject) -> str:
+    text = f"Fix: {alert['remedy']}"
+    if len(alert["certificates"]) != 1:
+        return text
+    return adapt_advice_to_terminal(text, format_certificate_command("csr", alert["certificates"][0]["id"]))
+
+
 def print_alert(alert: JsonObject) -> None:
     """Print an alert with its fix, and the commands that follow it up."""
     print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
@@ -67,7 +74,7 @@ def print_alert(alert: JsonObject) -> None:
         command = format_command("operation", "move")
         lines.append(f"Move to another issuer: {command} --issuer {shlex.quote(alert['move_from_issuer'])} --to ISSUER")
     if alert["remedy"]:
-        lines.append(f"Fix: {alert['remedy']}")
+        lines.append(_describe_fix(alert))
     certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]
     lines += [f"Details: {format_certificate_command('show', id)}" for id in certificate_ids]
     if alert["certificate_count"] > _MAX_SUMMARIZED_CERTIFICATES:

@@ -20,6 +20,7 @@ from acme_manager.admin_cli.commands import (
 from acme_manager.admin_cli.commands.certificate_lookup import (
     certificate_argument,
     find_certificate_or_order,
+    format_certificate_command,
 )
 from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
@@ -231,7 +232,7 @@ def _print_summary(details: JsonObject) -> None:
                 ("Status", color_by_severity(details["status_label"], details["severity"])),
             ),
             ("Message", details["message"]),
-            ("Fix", details["remedy"]),
+            ("Fix", adapt_advice_to_terminal(details["remedy"], format_certificate_command("csr", details["id"]))),
             *(
                 ("Reason", adapt_advice_to_terminal(f"{reason['message']} {reason['remedy']}".strip()))
                 for reason in other_reasons

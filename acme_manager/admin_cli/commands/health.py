@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import click
 
+from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.options import limit_option
 from acme_manager.admin_cli.output import Columns
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.status import format_health, merge_status_columns
 from acme_manager.admin_cli.text import format_relative_time
+from acme_manager.domain.text.sentences import format_as_sentence
+
+
+def _describe_reasons(problem: JsonObject) -> str:
+    """Return the reasons as sentences, starting with an exposed key."""
+    reasons = sorted(problem["health"]["reasons"], key=lambda reason: reason["code"] != "key_disclosed")
+    return " ".join(format_as_sentence(reason["message"]) for reason in reasons)
+
 
 _COLUMNS: Columns = {
     "Name": "title",
@@ -17,7 +26,7 @@ _COLUMNS: Columns = {
     "Owner": "owner",
     "Health": format_health,
     "Outage": lambda problem: format_relative_time(problem["health"]["outage_at"]),
-    "Reasons": lambda problem: " ".join(reason["message"] for reason in problem["health"]["reasons"]),
+    "Reasons": _describe_reasons,
 }
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta
+
 import click
 
 from acme_manager.admin_cli.client import JsonObject
@@ -14,6 +16,7 @@ from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time_with_distance
 
 _MAX_PRINTED_ALERTS = 10
+_MIN_DATED_OUTAGE_AGE = timedelta(minutes=1)  # the server reports the present for an unknown start
 
 
 @command(
@@ -60,7 +63,7 @@ def _print_summary(url: str, summary: JsonObject) -> None:
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
             ("Running orders", [format_id(order["certificate"]["id"]) for order in summary["running_orders"]]),
             ("Bulk operations", operations),
-            ("Outage", _describe_outage(summary["outage"])),
+            ("Outage", _describe_outage(summary["outage"], summary["at"])),
             ("Alerts", color_by_severity(alert_text, summary["severity"])),
         ]
     )
@@ -88,7 +91,7 @@ def _describe_health_totals(health: JsonObject | None) -> Colored | None:
     return color_by_severity(text, "critical" if health["outage"] else "warning")
 
 
-def _describe_outage(outage: JsonObject | None) -> Colored | None:
+def _describe_outage(outage: JsonObject | None, server_time: str) -> Colored | None:
     if outage is None:
         return None
     subject = format_id(outage["certificate"]["id"]) if outage["certificate"] else outage.get("subject")
@@ -96,6 +99,12 @@ def _describe_outage(outage: JsonObject | None) -> Colored | None:
         subject = f"the CRL of {outage['crl_issuer']}"
     if outage["host"]:
         subject = f"{subject} on {outage['host']}"
-    timing = "since" if outage["begun"] else "predicted for"
-    text = f"{timing} {format_time_with_distance(outage['at'])}: {subject}: {outage['reason']}"
+    start = format_time_with_distance(outage["at"])
+    if not outage["begun"]:
+        timing = f"predicted for {start}"
+    elif datetime.fromisoformat(server_time) - datetime.fromisoformat(outage["at"]) < _MIN_DATED_OUTAGE_AGE:
+        timing = "in progress"
+    else:
+        timing = f"since {start}"
+    text = f"{timing}: {subject}: {outage['reason']}"
     return Colored(text, "red" if outage["begun"] else "yellow")

@@ -17,7 +17,11 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
-from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.host_report import (
+    MISSING_CHAIN_WARNING,
+    OTHER_WRONG_SITES_PREFIX,
+    parse_names_with_wrong_certificate,
+)
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
@@ -92,6 +96,12 @@ def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResu
             result.unverified,
         ),
     )
+    sites = {
+        name for result in results if result.foreign for name in parse_names_with_wrong_certificate(result.message)
+    }
+    other_sites = sorted(sites.difference(parse_names_with_wrong_certificate(worst.message)))
+    if other_sites:
+        worst = replace(worst, message=f"{worst.message}{OTHER_WRONG_SITES_PREFIX}{', '.join(other_sites)}")
     broken_chain = next((result for result in results if result.lacks_chain), None)
     if broken_chain and not worst.lacks_chain:
         worst = replace(worst, message=f"{broken_chain.message}; {worst.message}")

@@ -20,6 +20,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `by`: when TLS clients will be affected.
     - `worse`: when clients were last newly affected, or a reminder was last due. Causes another notification.
     - `parts`: names for the separate problems that the alert covers. A new part causes another notification.
+    - `outages`: names for the ways in which clients fail now. A new outage causes another notification.
     - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
     - `cause`: alerts with the same non-empty cause need a single fix.
     - `supersedes`: the key of a lesser alert that this alert hides. The hidden alert is not reported as resolved.
@@ -38,6 +39,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     by: datetime | None = None
     worse: datetime | None = None
     parts: tuple[str, ...] = ()
+    outages: tuple[str, ...] = ()
     page: str = ""
     episode: str = ""
     cause: str = ""

@@ -27,6 +27,7 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     title: str  # of the alert, with placeholders for names
     advice: str  # for administrators, or for everybody if there is no `user_advice`
     summary: str = ""  # the first sentence of an alert whose reason is a raw error
+    argument: str = ""  # a word in the advice's commands, which an alert replaces with the first name in its title
     user_advice: str = ""  # for users who can't fix the cause themselves
     clears: str = ""  # when the alert disappears, if that takes more than a few seconds after the fix
     heading: str = ""  # on the troubleshooting page; the title by default

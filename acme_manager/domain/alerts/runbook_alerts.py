@@ -28,7 +28,10 @@ def build_runbook_alert(
     cause = format_as_sentence(reason)
     if cause and entry.summary:
         cause = append_error(entry.summary, cause)
-    detail = f"{cause} {render_advice(runbook_key, is_admin=not for_owner)}".strip()
+    advice = render_advice(runbook_key, is_admin=not for_owner)
+    if entry.argument and names:
+        advice = advice.replace(entry.argument, names[0])
+    detail = f"{cause} {advice}".strip()
     return Alert(
         key=key,
         severity=severity,

@@ -97,7 +97,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 28 | audit entries have typed fields, such as the UID of their subject; older leaders would drop these fields |
 | 28 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
 | 28 | the storage identity counts and announces restores; older leaders would drop both fields |
-| 29 | the notification history has the `rank` and the `cause` of each alert; older leaders would drop both fields |
+| 29 | the notification history has each alert's `rank`, `cause` and `outages`; older leaders would drop the fields |
 | 29 | the size class for the web UI's layout is stored; older leaders would not persist the entry |
 | 29 | invited users; older nodes would refuse their API keys, and would not remove a user who is offboarded |
 | 29 | silences have `includes_consequences`; older leaders would drop the field |

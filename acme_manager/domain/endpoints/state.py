@@ -57,6 +57,12 @@ class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         """Whether the certificate that the endpoint must serve no longer exists under its ID."""
         return self.reason.startswith(MISSING_CERTIFICATE_PREFIX)
 
+    def describe(self, unix_now: float) -> str:
+        """Return the reason. A certificate may have expired since the check that recorded the reason."""
+        if self.outage_at is not None and self.outage_at <= unix_now:
+            return self.reason.replace(" expires on ", " expired on ")
+        return self.reason
+
     @property
     def runbook_key(self) -> str:
         """The key of the entry with the title and the advice."""

@@ -46,7 +46,7 @@ class EndpointStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 def evaluate_endpoint(endpoint: MonitoredEndpoint, state: EndpointState, now: datetime) -> EndpointStatus:
     """Return the status of an endpoint."""
-    reasons = (build_endpoint_reason(endpoint, problem) for problem in state.problems)
+    reasons = (build_endpoint_reason(endpoint, problem, now) for problem in state.problems)
     health = evaluate_health(reasons, now, is_verified=state.is_complete)
     return EndpointStatus(endpoint=endpoint, state=state, health=health)
 
@@ -77,12 +77,12 @@ def build_endpoint_alert_key(code: str, owner: str) -> str:
     return f"{code} {owner}"
 
 
-def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem) -> HealthReason:
+def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem, now: datetime) -> HealthReason:
     """Return a problem as an input of the health evaluation."""
     code = problem.code.value
     return HealthReason(
         code=code,
-        message=f"Endpoint {endpoint.title}: {problem.reason}.",
+        message=f"Endpoint {endpoint.title}: {problem.describe(now.timestamp())}.",
         label="Expected certificate missing" if problem.lacks_expected_certificate else "",
         advice=get_runbook_entry(problem.runbook_key).advice,
         runbook_key=problem.runbook_key,

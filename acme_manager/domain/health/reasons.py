@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.certificate_status import summarize_deployment
@@ -143,7 +144,8 @@ def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:
     return HealthReason(
         code=ReasonCode.CHAIN_NOT_SERVED,
         message=f"The certificate is served without its intermediate CA certificate by {names}.",
-        advice="Configure each site to use the agent's certificate file, which includes the chain with `bundle: true`.",
+        advice=get_runbook_entry("missing chain").advice,
+        runbook_key="missing chain",
         is_outage=True,
         host=hosts[0],
     )

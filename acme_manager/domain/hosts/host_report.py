@@ -22,15 +22,18 @@ MAX_UNMANAGED_CERTIFICATES = 100
 MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
-# Part of the protocol: released agents report these three problems only with these words.
+# Part of the protocol: released agents report these problems only with these words.
 NO_LONGER_LISTED_ERROR = "the server no longer lists the certificate"
 REMOVED_NAME_ERROR = "the certificate no longer has that name"
 MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
 OLDER_VERSION_ERROR = "the server has an older version"
+FAILED_RELOAD_ERROR = "services may still use an earlier version of the certificate"
 _WRONG_CERTIFICATE_ERROR = re.compile(
     r" (?:answers|serves (?:the|a self-signed|an unmanaged) certificate[^:]*?) for "
     r"([\w.*-]+)(?:: | with another | that )"
 )
+OTHER_WRONG_SITES_PREFIX = "; other sites with a wrong certificate: "
+_OTHER_WRONG_SITES = re.compile(rf"{OTHER_WRONG_SITES_PREFIX}([\w.*, -]+)")
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
 _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
@@ -40,6 +43,14 @@ _INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and t
 
 
 ReportComparisonKey = tuple[object, ...]
+
+
+def parse_names_with_wrong_certificate(error: str) -> list[str]:
+    """Return the sites that get another certificate, according to the error of a probe."""
+    names = _WRONG_CERTIFICATE_ERROR.findall(error)
+    for listed in _OTHER_WRONG_SITES.findall(error):
+        names += listed.split(", ")
+    return names
 
 
 @attrs.frozen(kw_only=True)
@@ -71,7 +82,7 @@ class ServedCertificateProbe:
     @property
     def names_with_wrong_certificate(self) -> list[str]:
         """The sites for which the service presents another certificate. Agents report these names only in `why`."""
-        return [] if self.ok else _WRONG_CERTIFICATE_ERROR.findall(self.why)
+        return [] if self.ok else parse_names_with_wrong_certificate(self.why)
 
     @property
     def end(self) -> datetime | None:

@@ -57,6 +57,7 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     additions: int = 0  # how often new parts or a higher rank have caused another notification
     rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
     cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
+    outages: tuple[str, ...] = ()  # digests of the `Alert.outages` that the receiver was notified of, the latest first
 
     @property
     def level(self) -> Level:
@@ -165,6 +166,7 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
     escalated_at = alert.worse.timestamp() if alert.worse else 0.0
     level = compute_level(alert.severity, alert.by, alert.worse, datetime.fromtimestamp(unix_now, UTC))
     cause = compute_subject_digest(alert.cause) if alert.cause else ""
+    outages = _list_outage_digests(alert)
     if tracked is None or tracked.over:  # new, or recurred after its resolution was sent
         return TrackedAlert(
             id=_derive_notification_id(alert.key, alert.episode or unix_now),
@@ -174,17 +176,18 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             worse=escalated_at,
             rank=level.rank,
             cause=cause,
+            outages=outages,
             parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
     if not (tracked.tried and tracked.parts):  # earlier releases recorded no parts
         tracked = replace(tracked, parts=_add_part_digests("", alert))
     if not tracked.tried or tracked.rank is None:  # an upgrade must not repeat a notification
-        tracked = replace(tracked, rank=level.rank, cause=cause)
+        tracked = replace(tracked, rank=level.rank, cause=cause, outages=outages)
     if not tracked.tried:
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
     parts = _add_part_digests(tracked.parts, alert)
-    has_new_parts = parts != tracked.parts
+    has_new_parts = parts != tracked.parts or not set(outages).issubset(tracked.outages)
     may_notify_again = tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(tracked.returns)
     if may_notify_again and (has_new_parts or level.is_worse_than(tracked.level)):
         is_addition = has_new_parts or level.escalated_at <= tracked.worse  # a later escalation changes the ID itself
@@ -199,15 +202,25 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             additions=tracked.additions + is_addition,
             rank=max(level.rank, tracked.level.rank),
             cause=cause,
+            outages=tuple(dict.fromkeys((*outages, *tracked.outages)))[:_MAX_TRACKED_PARTS],
         )
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
 
 
 def _add_part_digests(known_digests: str, alert: Alert) -> str:
     """Add the digests of an alert's parts. A resolved part stays known, so a part that flaps notifies only once."""
-    digests = [hashlib.sha256(part.encode()).hexdigest()[:_PART_DIGEST_CHARACTERS] for part in alert.parts]
-    distinct_digests = list(dict.fromkeys([*known_digests.split(), *digests]))
+    distinct_digests = list(dict.fromkeys([*known_digests.split(), *map(_compute_part_digest, alert.parts)]))
     return " ".join(distinct_digests[:_MAX_TRACKED_PARTS])
+
+
+def _list_outage_digests(alert: Alert) -> tuple[str, ...]:
+    """Return the digests of an alert's outages. More outages than the history can hold count as one large outage."""
+    names = alert.outages if len(alert.outages) <= _MAX_TRACKED_PARTS else ("many",)
+    return tuple(map(_compute_part_digest, names))
+
+
+def _compute_part_digest(name: str) -> str:
+    return hashlib.sha256(name.encode()).hexdigest()[:_PART_DIGEST_CHARACTERS]
 
 
 def _derive_notification_id(key: str, occurrence: object) -> str:
@@ -250,13 +263,15 @@ def list_due_notifications(
     Each recurrence doubles the second delay. With `incidents`, each notification opens an incident at the receiver, and
     one resolution closes it once all of its alerts have ended. A dismissed alert ends without being fixed.
 
-    An alert waits while the receiver knows of its cause at the same level, unless its key is in `independent_keys`.
+    An alert waits while the receiver knows of its cause, level and outages, unless its key is in `independent_keys`.
     """
-    known_levels = _collect_levels_by_cause(state, unix_now - delay_seconds)
+    delivered_by_cause = _group_delivered_alerts_by_cause(state, unix_now - delay_seconds)
 
     def is_due(alert: Alert, tracked: TrackedAlert) -> bool:
-        is_news = all(map(tracked.level.is_worse_than, known_levels.get(tracked.cause, ())))
-        if not (is_news or tracked.tried or alert.key in independent_keys):
+        delivered = delivered_by_cause.get(tracked.cause, ())
+        is_worse = all(tracked.level.is_worse_than(other.level) for other in delivered)
+        new_outages = set(tracked.outages).difference(*(other.outages for other in delivered))
+        if not (is_worse or new_outages or tracked.tried or alert.key in independent_keys):
             return False
         return alert.urgent or unix_now - tracked.since >= delay_seconds
 
@@ -294,13 +309,13 @@ def list_due_notifications(
     ]
 
 
-def _collect_levels_by_cause(state: NotificationState, active_after: float) -> Mapping[str, set[Level]]:
-    """Return the levels of the delivered alerts that are active, or have ended later than `active_after`."""
-    levels: dict[str, set[Level]] = {}
+def _group_delivered_alerts_by_cause(state: NotificationState, active_after: float) -> Mapping[str, list[TrackedAlert]]:
+    """Return the delivered alerts that are active, or have ended later than `active_after`."""
+    groups: dict[str, list[TrackedAlert]] = {}
     for tracked in state.problems.values():
         if tracked.cause and tracked.delivered and (not tracked.gone or tracked.gone > active_after):
-            levels.setdefault(tracked.cause, set()).add(tracked.level)
-    return levels
+            groups.setdefault(tracked.cause, []).append(tracked)
+    return groups
 
 
 def is_retry_delayed(state: NotificationState, subject_key: str, unix_now: float) -> bool:
@@ -653,7 +668,7 @@ def filter_state_by_alert(state: NotificationState, alert_key: str) -> Notificat
 
 def downgrade_state_to_format_28(state: NotificationState) -> NotificationState:
     """Return the state without the fields that storage format 28 lacks."""
-    problems = {key: replace(tracked, rank=None, cause="") for key, tracked in state.problems.items()}
+    problems = {key: replace(tracked, rank=None, cause="", outages=()) for key, tracked in state.problems.items()}
     apart = {target: downgrade_state_to_format_28(target_state) for target, target_state in state.apart.items()}
     return replace(state, problems=problems, apart=apart)
 

@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url, format_certificate_title
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Fix, Problem
@@ -54,11 +55,22 @@ async def add_blocked_renewals(
         for blocker in blockers.values()
         for owner in notified_owners[found.get_root(blocker).key]
     }
+    failed_replacements = await _find_failed_replacements(found.problems if certificates else ())
     async for (owner, key), blocked in CooperativeIterator(certificates.items()):
         problem = _build_problem(blockers[key], blocked, outage_times[owner, key])
-        if problem.key not in unlisted_keys:
+        if problem.key in unlisted_keys or all(certificate.key in failed_replacements for certificate in blocked):
+            unlisted_keys.add(problem.key)
+        else:
             problems.append(problem)
     return attrs.evolve(found, problems=problems, unlisted_keys=unlisted_keys)
+
+
+async def _find_failed_replacements(problems: Sequence[Problem]) -> set[str]:
+    """Return the keys of the certificates whose urgent replacement has failed. Their own alerts quote the failure."""
+    cases = CooperativeIterator(problem.facts for problem in problems if isinstance(problem.facts, CertificateProblem))
+    return {
+        case.id.key async for case in cases if case.condition.code in URGENT_REPLACEMENT_CODES and case.condition.cause
+    }
 
 
 def _build_key(blocker: Problem, owner: str) -> str:

@@ -74,7 +74,7 @@ def _get_problem_kind(condition: CertificateCondition) -> str:
 def build_host_problem_key(facts: HostFacts) -> str:
     """Return the key of a host's problem."""
     detail = " ".join(facts.details)
-    if facts.kind is HostProblemKind.OUTDATED:
+    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
         detail = facts.certificate_key
     elif facts.kind is HostProblemKind.DUPLICATED:
         detail = facts.host.alert_key
@@ -85,6 +85,8 @@ def build_host_problem_key(facts: HostFacts) -> str:
 
 def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
     """Return the notification key of a host's problem, given the key of the alert about this host alone."""
+    if facts.kind is HostProblemKind.MISSING_CHAIN:  # earlier releases sent this problem as a manual step
+        return f"{facts.host.alert_key} undone"
     return alert_key if alert_key.startswith(facts.host.alert_key) else facts.host.alert_key
 
 
@@ -94,6 +96,8 @@ def list_host_notification_parts(facts: HostFacts) -> Sequence[str]:
         return [facts.certificate_key]
     if facts.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
         return [step.partition(": ")[0] for step in facts.details]
+    if facts.kind is HostProblemKind.MISSING_CHAIN:  # the subject of the agent's manual step
+        return [facts.certificate_key.partition("/")[2]]
     return [facts.kind.name]
 
 

@@ -77,7 +77,7 @@ async def find_host_problems(state: NodeState) -> Sequence[Problem]:
     problems = list[Problem]()
     async for key, row in CooperativeIterator((key, row) for key, rows in groups for row in rows):
         found = _get_cached_problems(state, index, row)[key]
-        may_recover = key[0] is HostProblemKind.OUTDATED and found[0].escalated_at is not None
+        may_recover = key[0] is HostProblemKind.OUTDATED and found[0].severity is Severity.BAD
         problems += _separate_recovery(state, row.status, found) if may_recover else found
     if unread_count:
         problems.append(_build_remainder(unread_count, Severity.WARN))
@@ -85,7 +85,7 @@ async def find_host_problems(state: NodeState) -> Sequence[Problem]:
 
 
 def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Problem]) -> Sequence[Problem]:
-    """Move the deployments that end an expiry into one alert for all hosts, and rate the others without them."""
+    """Move the deployments that end an outage into one alert for all hosts, and rate the others without them."""
     keys = find_recovering_certificates(state, host)
     if not keys:
         return outdated
@@ -98,6 +98,7 @@ def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Pr
             fix=Fix("hosts"),
             describe=None,
             needs_person=False,
+            awaits_retry=True,
         )
         for problem in outdated
         if isinstance(problem.facts, HostFacts) and problem.facts.certificate_key in keys
@@ -240,6 +241,22 @@ def _build_outdated_alert(group: _HostGroup) -> Alert:
     )
 
 
+def _build_missing_chain_alert(group: _HostGroup) -> Alert:
+    host = group.hosts[0]
+    deployments = host.deployments_without_chain
+    probe = deployments[0].installed.served
+    return build_runbook_alert(
+        f"{host.alert_key} missing chain",
+        "missing chain",
+        format_truncated_name_list([deployment.title for deployment in deployments]),
+        _format_names(group),
+        reason=probe.why if probe else "",
+        severity=Severity.BAD,
+        by=host.reported,
+        page=_build_group_url(group, deployments[0].title),
+    )
+
+
 def _build_deleted_certificate_alert(group: _HostGroup) -> Alert:
     host = group.hosts[0]
     _, certificate_key = group.details
@@ -302,6 +319,7 @@ def _build_unverifiable_alert(group: _HostGroup) -> Alert:
 
 _ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {
     HostProblemKind.OUTDATED: _build_outdated_alert,
+    HostProblemKind.MISSING_CHAIN: _build_missing_chain_alert,
     HostProblemKind.DELETED: _build_deleted_certificate_alert,
     HostProblemKind.OFFLINE: _build_offline_alert,
     HostProblemKind.DISCONNECTED: _build_disconnected_alert,

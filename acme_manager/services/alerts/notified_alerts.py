@@ -17,6 +17,7 @@ from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter, Reader, can_see
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.problem_list import ProblemList
+from acme_manager.services.catalogue.host_problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_TEXTS_PER_NOTIFICATION = 5
@@ -26,11 +27,13 @@ class NotifiedAlerts(msgspec.Struct, frozen=True):
     """A receiver's alerts by key. The alerts with `silenced_keys` stay tracked, but are not sent.
 
     The alerts with `independent_keys` are sent even after a similar alert: each revocation or leak is a new incident.
+    The alerts with `recovering_keys` are neither sent nor resolved.
     """
 
     alerts: dict[str, Alert]
     silenced_keys: set[str]
     independent_keys: set[str]
+    recovering_keys: set[str]
 
 
 async def select_notified_alerts(
@@ -38,11 +41,14 @@ async def select_notified_alerts(
     owner_filter: OwnerFilter | None,
     sent_keys: Container[str] = (),
     silences: Collection[Silence] = (),
+    *,
+    incidents: bool = False,
 ) -> NotifiedAlerts:
     """Return the alerts that need a person: of the owners that match `owner_filter`, or for administrators (None).
 
     A problem that was sent or silenced before its cause was known, as by an earlier release, stays apart from the
-    cause. So the problem is neither reported as resolved, nor sent again as part of the cause.
+    cause. So the problem is neither reported as resolved, nor sent again as part of the cause. If both become
+    worse together, they share a notification, unless the receiver has opened separate `incidents` for them.
     """
 
     def is_notified(problem: Problem) -> bool:
@@ -55,15 +61,18 @@ async def select_notified_alerts(
         subjects = problems.iter_silence_subjects([replace(problem, caused_by="")]) if silences else ()
         return find_covering_silence(subjects, silences) is not None
 
+    notified = NotifiedAlerts({}, set(), set(), set())
     reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
     alerts_by_key = defaultdict[str, list[ActiveAlert]](list)
     async for alert in CooperativeIterator(await problems.build_alerts(reader, stands_alone)):
         if any(map(is_notified, alert.problems)):
             roots = list(filter(is_notified, alert.roots)) or alert.roots
             alerts_by_key[roots[0].notification_key].append(dataclasses.replace(alert, roots=roots))
-    notified = NotifiedAlerts({}, set(), set())
+        elif alert.roots[0].awaits_retry:
+            notified.recovering_keys.add(alert.roots[0].notification_key)
     async for key, alerts in CooperativeIterator(alerts_by_key.items()):
-        notified.alerts[key] = _merge_alerts(key, alerts)
+        causes = {_identify_cause(alert, problems, incidents=incidents) for alert in alerts}
+        notified.alerts[key] = _merge_alerts(key, alerts, cause=" ".join(sorted(causes)))
         members = (problem for alert in alerts for problem in alert.problems if is_notified(problem))
         if silences and find_covering_silence(problems.iter_silence_subjects(members), silences):
             notified.silenced_keys.add(key)
@@ -72,11 +81,19 @@ async def select_notified_alerts(
     return notified
 
 
+def _identify_cause(alert: ActiveAlert, problems: ProblemList, *, incidents: bool) -> str:
+    root = alert.roots[0] if incidents else problems.get_root(alert.roots[0])
+    return alert.foreign_cause_digest or root.group_key
+
+
 def _needs_urgent_replacement(problem: Problem) -> bool:
-    return isinstance(problem.facts, CertificateProblem) and problem.facts.condition.code in URGENT_REPLACEMENT_CODES
+    if not isinstance(problem.facts, CertificateProblem):
+        return False
+    condition = problem.facts.condition
+    return condition.code in URGENT_REPLACEMENT_CODES or condition.needs_replacement
 
 
-def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
+def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
     """Return the most severe of the alerts with one notification key, extended by the texts of the other alerts."""
     first, *others = sorted(alerts, key=lambda alert: alert.severity.rank)
     paragraphs = [_format_text(first)]
@@ -94,8 +111,19 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert]) -> Alert:
         by=min((summary.by for summary in summaries if summary.by), default=None),
         worse=max((summary.worse for summary in summaries if summary.worse), default=None),
         parts=tuple(part for summary in summaries for part in summary.parts),
-        cause=" ".join(sorted({alert.foreign_cause_digest or alert.roots[0].group_key for alert in alerts})),
+        outages=_list_outages(key, alerts),
+        cause=cause,
     )
+
+
+def _list_outages(key: str, alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
+    """Name the outages that share a host's key. The outages of other objects have their own keys or escalations."""
+    outages = set[str]()
+    for alert in alerts:
+        for problem in alert.problems:
+            if isinstance(problem.facts, HostFacts) and problem.notification_key == key:
+                outages.update(problem.facts.outages)
+    return tuple(sorted(outages))
 
 
 def _restore_visible_cause(alert: ActiveAlert) -> ActiveAlert:

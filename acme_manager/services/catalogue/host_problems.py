@@ -15,6 +15,7 @@ class HostProblemKind(enum.IntEnum):
     """The kinds of alerts about hosts, in the order in which alerts of equal severity are listed."""
 
     OUTDATED = enum.auto()
+    MISSING_CHAIN = enum.auto()
     DELETED = enum.auto()
     OFFLINE = enum.auto()
     DISCONNECTED = enum.auto()
@@ -32,6 +33,7 @@ class HostFacts(NamedTuple):
     details: tuple[str, ...] = ()
     rank: float = 0.0
     certificate_key: str = ""
+    outages: tuple[str, ...] = ()  # see `Alert.outages`; never change these names, because their digests are stored
 
 
 def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
@@ -45,6 +47,15 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
         yield HostFacts(host, HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
     elif host.silent and host.has_managed_certificates:
         yield HostFacts(host, HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+    keys_without_chain = tuple(deployment.id.key for deployment in host.deployments_without_chain)
+    for key in keys_without_chain:
+        yield HostFacts(
+            host,
+            HostProblemKind.MISSING_CHAIN,
+            keys_without_chain,
+            certificate_key=key,
+            outages=(f"{key} missing chain",),
+        )
     if not host.silent or host.failed_verifications:
         yield from _iter_reported_problems(host)
 
@@ -56,7 +67,7 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
         details += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
         worst_rank = min(deployment.severity.rank for deployment in deployments)
         for deployment in deployments:
-            yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key)
+            yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key, deployment.outages)
     for deployment in host.deleted:
         key = deployment.id.key
         yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)

@@ -99,6 +99,17 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         return self.display_state.is_outdated and self.severity is Severity.BAD and not has_other_cause
 
     @property
+    def outages(self) -> tuple[str, ...]:
+        """A name for each way in which clients fail because of a deployment that needs attention."""
+        if self.use is HostDeploymentStatus.NOT_SERVED:
+            served = self.installed.served
+            sites = served.names_with_wrong_certificate if served else ()
+            return tuple(f"{self.id.key} not served {site}" for site in sites or ("",))
+        if self.is_rejected:
+            return (f"{self.id.key} rejected",)
+        return (f"{self.id.key} expired",) if self.is_expired_predecessor else ()
+
+    @property
     def sort_key(self) -> SortKey:
         """The place in a list: the worst status first."""
         return _URGENCY_RANKS[self.use], self.title, self.id.key
@@ -149,6 +160,15 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     @property
+    def deployments_without_chain(self) -> Sequence[HostDeployment]:
+        """The managed certificates that a service presents without a valid intermediate."""
+        return [
+            deployment
+            for deployment in self.certificates
+            if deployment.installed.lacks_chain and deployment.use not in _MISSING_CERTIFICATE_STATES
+        ]
+
+    @property
     def deleted(self) -> Sequence[HostDeployment]:
         """The certificates that the host still serves although they were deleted on the server."""
         return [deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.DELETED]
@@ -179,6 +199,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
                 self.silent,
                 self.disconnected_at,
                 self.problem_deployments,
+                self.deployments_without_chain,
                 self.deleted,
                 self.doubled,
                 self.unverifiable_certificates,
@@ -200,6 +221,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         if self.expiring_crls:
             return load_runbook_entries()["host CRL"].advice
         other_problems = (
+            ("missing chain", self.deployments_without_chain),
             ("undone", self.undone),
             ("twice", self.doubled),
             ("unseen", self.unverifiable_certificates),
@@ -500,6 +522,7 @@ _EXPIRED_UNMANAGED_ADVICE = (
 _MAX_CACHED_CERTIFICATES = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
 _URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}
+_MISSING_CERTIFICATE_STATES = {HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.DELETED, HostDeploymentStatus.GONE}
 _UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {
     HostDeploymentStatus.ARRIVING,
     HostDeploymentStatus.UNSEEN,

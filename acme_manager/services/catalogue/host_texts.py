@@ -27,11 +27,16 @@ def _is_refused(deployment: HostDeployment) -> bool:
     return deployment.display_state is HostDeploymentStatus.REFUSED
 
 
+def _has_reported_expiry(deployment: HostDeployment) -> bool:
+    return deployment.is_expired and deployment.until is not None  # otherwise the expiry is an estimate
+
+
 _WORDINGS_WORST_FIRST = (
     _Wording(attrgetter("revoked"), "serves", "serve", "a revoked certificate", "revoked certificates"),
     _Wording(attrgetter("untrusted"), "serves", "serve", "an untrusted certificate", "untrusted certificates"),
     _Wording(attrgetter("has_leaked_key"), "uses", "use", "a compromised key", "compromised keys"),
     _Wording(_is_refused, "has not installed", "have not installed", "the certificate {title}", "certificates"),
+    _Wording(_has_reported_expiry, "serves", "serve", "an expired certificate", "expired certificates"),
     _Wording(attrgetter("display_state.is_outdated"), "serves", "serve", "an old certificate", "old certificates"),
     _Wording(lambda _: True, "does not serve", "do not serve", "the certificate {title}", "certificates"),
 )

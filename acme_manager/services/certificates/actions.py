@@ -68,6 +68,7 @@ from acme_manager.services.preflight.validation import (
     preparse_large_san_and_csr,
 )
 from acme_manager.services.runtime.jobs import CertificateJobSpec, Job
+from acme_manager.util.concurrency import CooperativeIterator
 
 T = TypeVar("T")
 _NEW_KEY_ADVICE = (
@@ -417,6 +418,15 @@ class CertificateService(CertificateReader):
             renewal = self._state.renewals.get(id.key)
             if renewal is not None and renewal.retry_at is not None:
                 self._state.publish_renewal_state(id.key, clear_renewal_failures(renewal))
+
+    async def retry_renewals_with_credentials(self, name: str) -> None:
+        """As the leader, retry the renewals in which these DNS credentials were rejected. Raises OutcomeUnknown."""
+        async for key in CooperativeIterator(list(self._state.certificates.keys())):
+            certificate = self._state.certificates.get(key)
+            if certificate is None or self._state.get_renewal_state(certificate).cause != "credentials":
+                continue
+            if any(name in writers for writers in self._deps.renewability.evaluate(certificate).writers.values()):
+                self.retry_failed_renewals([certificate.id])
 
     def _build_caller_renewal_work(
         self,

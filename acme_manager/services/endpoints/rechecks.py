@@ -1,9 +1,11 @@
-"""Schedules an early check of the endpoints whose certificate was revoked, or has lost its root."""
+"""Schedules an early check of the endpoints whose certificate was revoked, has lost its root, or was renewed."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from acme_manager.domain.endpoints.state import RETRY_INTERVAL_SECONDS
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.endpoints.trust import EndpointTrustLoader
@@ -37,3 +39,15 @@ class RecheckScheduler:
                 self._trust.expire_private_cas()
                 self._registry.results.put(key, replace(state, due_at=min(state.due_at, now)))
         self._scheduled_keys = affected_keys
+        await self._schedule_after_renewals(now)
+
+    async def _schedule_after_renewals(self, now: int) -> None:
+        """Make the endpoints with a problem due, once the agents have had time to deploy a new version."""
+        async for status in CooperativeIterator(list(self._registry.iter_problem_statuses())):
+            state = self._registry.states.get(status.endpoint.key)
+            if state is None or state.is_due(now):
+                continue
+            certificates = filter(None, map(self._deps.state.certificates.get, status.certificate_keys))
+            renewal_times = (from_unix_milliseconds(certificate.issued_at).timestamp() for certificate in certificates)
+            if any(state.checked_at < renewed_at + RETRY_INTERVAL_SECONDS <= now for renewed_at in renewal_times):
+                self._registry.results.put(status.endpoint.key, replace(state, due_at=now))

@@ -150,7 +150,7 @@ class EndpointRegistry:
     def list_health_reasons(self, certificate: Certificate) -> list[HealthReason]:
         """Return the problems that a managed certificate has at its endpoints."""
         return [
-            build_endpoint_reason(status.endpoint, problem)
+            build_endpoint_reason(status.endpoint, problem, self._deps.clock.now())
             for status in self.list_statuses_of_certificate(certificate.key)
             for problem in status.state.problems
             if problem.certificate == certificate.key

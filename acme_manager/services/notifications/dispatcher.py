@@ -174,7 +174,9 @@ class NotificationDispatcher:
         incidents = self.notifier.is_incident_receiver(receiver)
         is_dismissed = self.alerts.hosts.is_alert_of_dismissed_host
         silences = () if receiver is _AUDIT_LOG_RECEIVER else self.silencer.list_silences_of_receiver(owner_filter)
-        notified = await select_notified_alerts(problems, owner_filter, _list_sent_keys(state), silences)
+        notified = await select_notified_alerts(
+            problems, owner_filter, _list_sent_keys(state), silences, incidents=incidents
+        )
         alerts = notified.alerts
         if self.context.cluster.get_data_format() < formats.ALERT_PARTS:
             alerts = {key: replace(alert, parts=()) for key, alert in alerts.items()}
@@ -187,6 +189,7 @@ class NotificationDispatcher:
             state = replace(state, attempts={})
         state = initialize_digest_month(state, current_time, calendar.zone)
         selected = _select_alerts_by_severity(alerts, receiver, state)
+        hidden_keys = {key for key in state.problems if key in hidden_keys or key in notified.recovering_keys}
         state = prune_lagging_targets(
             track_active_alerts(
                 state, selected, unix_now, receiver.after, hidden_keys if problems.is_complete else state.problems

@@ -60,8 +60,7 @@ async def _rotate_dns_key(site: Installation) -> Script:
     page = await site.click(alert.one(class_="alert-action"), "Edit DNS credentials")
     form = Form.read(page.one("form", method="post"))
     (field,) = (name for name in form.values if name.endswith("TSIG_SECRET"))
-    await site.submit(form.action, form.with_({field: "bmV3"}))
-    await _retry_remaining_renewals(site, DNS_ISSUER)
+    await site.submit(form.action, form.with_({field: "bmV3"}))  # also retries the failed renewals
 
 
 async def _rotate_dns_key_before_expiry(site: Installation) -> Script:

@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.services.alerts import recovery
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 
@@ -48,7 +49,7 @@ async def show(cli):
     return listed["health"]["level"], {deployment["host"]: deployment["status_label"] for deployment in deployments}
 
 
-async def test_revocation_ends_the_grace_period_of_hosts():
+async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
     async with open_cli() as cli:
         await cli.run(REQUEST)
         report_current_version(cli, "mx1")
@@ -57,6 +58,8 @@ async def test_revocation_ends_the_grace_period_of_hosts():
 
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         assert await show(cli) == ("outage", {"mx1": "Revoked on host"})
+        assert "CRITICAL: Renewed certificates are being deployed to mx1" in await cli.text("status", expect=4)
+        monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
         assert "mx1 serves a revoked certificate" in await cli.text("status", expect=4)
 
         report_current_version(cli, "mx1")
@@ -121,7 +124,8 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         assert "serves the revoked certificate mx" in await cli.text("health")
 
 
-async def test_alert_lists_revoked_and_outdated_certificates_apart():
+async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
+    monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
     async with open_cli() as cli:
         await cli.run(REQUEST)
         await cli.run(REQUEST.replace("mx", "www"))

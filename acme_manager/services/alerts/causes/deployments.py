@@ -7,10 +7,16 @@ from collections.abc import Mapping
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.hosts.host_report import NO_LONGER_LISTED_ERROR, HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import (
+    FAILED_RELOAD_ERROR,
+    MISSING_CHAIN_WARNING,
+    NO_LONGER_LISTED_ERROR,
+    HostDeploymentStatus,
+)
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts.causes.installation import InstallationCauses
 from acme_manager.services.alerts.grouping import CertificateProblem
@@ -32,6 +38,7 @@ _ENDPOINT_SYMPTOMS = {
     ConditionCode.KEY_DISCLOSED: {EndpointProblemCode.KEY_COMPROMISED},
 }
 _OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
+_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 _STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED})
 _REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
 
@@ -45,6 +52,7 @@ class DeploymentCauses:
         self._stopped_agents: dict[str, str] = {}  # by the host's alert key
         self._manual_steps: dict[str, str] = {}  # by the host's alert key
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
+        self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
         self._deletions: dict[str, str] = {}  # by certificate key
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
 
@@ -58,7 +66,9 @@ class DeploymentCauses:
                 self._stopped_agents[facts.host.alert_key] = problem.key
             if facts.kind is HostProblemKind.MANUAL_STEPS:
                 self._manual_steps[facts.host.alert_key] = problem.key
-            if facts.certificate_key:
+            if facts.kind is HostProblemKind.MISSING_CHAIN:
+                self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
+            elif facts.certificate_key:
                 self._deployments[facts.certificate_key][facts.host.name] = problem
             if facts.kind is HostProblemKind.DELETED:
                 self._deletions.setdefault(facts.certificate_key, problem.key)
@@ -74,6 +84,8 @@ class DeploymentCauses:
             return stopped_agent or self._installation.find_active(ISSUER_ALERT_PREFIX + facts.details[0])
         if facts.kind is HostProblemKind.OUTDATED:
             return self._find_deployment_cause(host, facts.certificate_key)
+        if facts.kind is HostProblemKind.MISSING_CHAIN:  # the certificate's own chain may have expired
+            return self._find_rejected_certificate(self._get_deployment(host, facts.certificate_key))
         return ""
 
     def find_endpoint_cause(self, code: str, status: EndpointStatus) -> str:
@@ -88,11 +100,18 @@ class DeploymentCauses:
             key, case = self._certificates[certificate_key]
             if _is_same_serial(serial, case.about.serial):
                 return key if code in _ENDPOINT_SYMPTOMS.get(case.condition.code, ()) else ""
-        return self._find_outdated_host(certificate_key, serial) if code in _OLD_VERSION_SYMPTOMS else ""
+        return (
+            self._find_outdated_host(status.endpoint, certificate_key, serial) if code in _OLD_VERSION_SYMPTOMS else ""
+        )
 
-    def _find_outdated_host(self, certificate_key: str, serial: str) -> str:
-        """Return the problem of a certificate's first outdated host, if that host serves the same old version."""
-        problem = next(iter(self._deployments[certificate_key].values()), None)
+    def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
+        """Return the problem of the host that an endpoint's address names, if both serve the same old version.
+
+        The version alone is no evidence, because any other machine may have a copy.
+        """
+        host_name = endpoint.agent if endpoint.host in _LOOPBACK_HOSTS else endpoint.host
+        problems = self._deployments[certificate_key]
+        problem = problems.get(host_name) or problems.get(host_name.partition(".")[0])
         if problem is None or not isinstance(problem.facts, HostFacts):
             return ""
         served = self._get_deployment(problem.facts.host, certificate_key).installed.served
@@ -104,8 +123,17 @@ class DeploymentCauses:
         deployment = self._get_deployment(host, certificate_key)
         if deployment.installed.is_server_version_refused(host.undone):
             return self._manual_steps.get(host.alert_key, "")
+        identity = certificate_key.partition("/")[2]
         if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
-            return self._stopped_agents.get(host.alert_key) or self._find_failed_fetch(host, certificate_key)
+            return self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, f"fetch {identity}: ")
+        cause = self._find_rejected_certificate(deployment)
+        if not cause and deployment.use is HostDeploymentStatus.OLD_SERVED:
+            return self._find_failed_step(host, f"{identity}: {FAILED_RELOAD_ERROR}")
+        return cause
+
+    def _find_rejected_certificate(self, deployment: HostDeployment) -> str:
+        """Return the problem for which clients reject the current version, if the host serves that version."""
+        certificate_key = deployment.id.key
         served = deployment.installed.served
         if served is None or served.lacks_name or certificate_key not in self._certificates:
             return ""
@@ -113,9 +141,8 @@ class DeploymentCauses:
         is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(served.serial, case.about.serial)
         return key if is_explained else ""
 
-    def _find_failed_fetch(self, host: HostStatus, certificate_key: str) -> str:
-        """Return the problem with which the agent reports that it could not fetch or install the current version."""
-        prefix = f"fetch {certificate_key.partition('/')[2]}: "
+    def _find_failed_step(self, host: HostStatus, prefix: str) -> str:
+        """Return the problem with which the agent reports a step that starts with `prefix`, and has no cause."""
         if any(step.startswith(prefix) and not self._find_manual_step_cause(host, step) for step in host.undone):
             return self._manual_steps.get(host.alert_key, "")
         return ""
@@ -130,6 +157,8 @@ class DeploymentCauses:
                     return deletion.key if deletion else ""
         for identity in (subject, subject.partition(" ")[2]):
             certificate_key = f"{host.owner}/{identity}"
+            if MISSING_CHAIN_WARNING in reason and (certificate_key, host.name) in self._missing_chains:
+                return self._missing_chains[certificate_key, host.name]
             if certificate_key in self._certificates:
                 key, case = self._certificates[certificate_key]
                 if _quotes(reason, case.condition.error):

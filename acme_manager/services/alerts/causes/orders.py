@@ -21,6 +21,7 @@ from acme_manager.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 
 _MAX_RETRY_WAIT_DURING_OUTAGE = timedelta(minutes=15)
+_FAILED_ORDER_CODES = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
 _MISSING_CREDENTIALS_SYMPTOMS = frozenset({"unrenewable credentials", "no DNS credentials", "configuration"})
 # The runbook entries of failures to write a TXT record. The CA's lookups and DNSSEC fail for other reasons.
 _DNS_WRITE_FAILURES = frozenset(
@@ -61,14 +62,16 @@ class OrderCauses:
         return cause
 
     def can_wait_for_retry(self, case: CertificateProblem) -> bool:
-        """Return False if a certificate has expired, and its next attempt is far off or overdue."""
+        """Return False for an urgent replacement, and after an expiry if the next attempt is far off or overdue."""
+        if case.condition.code in URGENT_REPLACEMENT_CODES:
+            return False
         next_try = case.condition.next_try
         return not case.expired or (next_try is not None and abs(next_try - self._now) <= _MAX_RETRY_WAIT_DURING_OUTAGE)
 
     def is_cause_fixed(self, case: CertificateProblem) -> bool:
         """Return True if the issuer or the DNS credentials behind a failed renewal were fixed after the failure."""
         condition = case.condition
-        if condition.code not in {ConditionCode.FAILING, ConditionCode.EXPIRED} or condition.next_try is None:
+        if condition.code not in _FAILED_ORDER_CODES or condition.next_try is None:
             return False
         failed_at = self._cluster_state.get_renewal_state(case.about).noted_at
         if failed_at is None:

@@ -48,6 +48,7 @@ UNTESTED = {
     "revoked": "it resolves automatically",
     "messages": "it resolves automatically",
     "deploying after expiry": "it resolves automatically",
+    "missing chain": "test_health_agreement.py raises and ends this alert with the reports of a simulated agent",
     "shared name": "tests/unit/web/certificates/test_shared_names.py covers it",
     "overloaded": "it needs a machine without CPU time",
     "config differs": "only Prometheus compares whole files",

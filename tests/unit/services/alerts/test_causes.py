@@ -8,7 +8,9 @@ from datetime import timedelta
 import pytest
 import trio
 
+from acme_manager.actions.dns import DnsTestResult
 from acme_manager.agent.planning.deletions import NO_LONGER_ON_SERVER_REASON
+from acme_manager.agent.verification.probe import TlsProbeResult, select_worst_probe_result
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import (
     OLDER_VERSION_ERROR,
@@ -231,7 +233,7 @@ async def test_expired_certificate_with_a_fixed_cause_waits_only_for_a_near_retr
         api.services.issuer_settings.dns_status.record_test(credentials, "example.com", "BADSIG")
         (alert,) = await send(api, "GET /alerts", 200)
         assert alert["actions"] == []
-        assert "dns update" in alert["remedy"]
+        assert "dns update corp`" in alert["remedy"]
         (of_owner,) = await compute_active_alerts(api.services, "alice")
         assert of_owner.who_can_fix == "An administrator must correct the server's DNS credentials."
         api.services.issuer_settings.dns_status.record_test(credentials, "example.com", "")
@@ -257,3 +259,35 @@ async def test_deleted_dns_credentials_give_one_alert(challenges: tuple[str, ...
         for owner in (None, "alice"):
             (subjects,) = await list_subjects(api, owner)
             assert {"www0.example.com", "www1.example.com"} <= set(subjects)
+
+
+async def test_corrected_dns_credentials_retry_the_replacement_of_an_exposed_key(monkeypatch) -> None:
+    async def pass_test(provider: str, domain: str, *_args: object, **_options: object) -> DnsTestResult:
+        return DnsTestResult(provider=provider, domain=domain, ok=True, error="", steps=[])
+
+    monkeypatch.setattr("acme_manager.actions.dns_credentials.write_test_record", pass_test)
+    async with open_api() as api:
+        monkeypatch.setattr(type(api.world.state), "is_key_disclosed", lambda *_: True)
+        await send(api, "PUT /dns/credentials/corp", 201, DNS)
+        credentials = api.services.settings.config.dns_credentials["corp"]
+        publish(api, "a.example.com", "credentials", dns_challenge="corp")
+        api.services.issuer_settings.dns_status.record_test(credentials, "example.com", "BADSIG")
+        assert await list_subjects(api, "alice") == [["a.example.com"]]
+        api.services.issuer_settings.dns_status.forget("corp")
+        (alert,) = await send(api, "GET /alerts", 200)
+        assert "no longer detected" in alert["remedy"]
+        assert not await list_awaiting_retry(api)
+        publish(api, "caa.example.com", "caa", dns_challenge="corp")
+        await send(api, "POST /dns/credentials/corp/test", 200)
+        waiting = [key for key, renewal in api.world.state.renewals.items() if renewal.retry_at]
+        assert waiting == ["alice/test/caa.example.com"]
+
+
+def test_agent_names_each_site_with_a_wrong_certificate() -> None:
+    names = ["a.test", "b.test", "c.test"]
+    first, *others = (
+        TlsProbeResult(ok=False, foreign=True, message=f"nginx serves a self-signed certificate for {name}: fix it")
+        for name in names
+    )
+    result = select_worst_probe_result([first, select_worst_probe_result(others), first])
+    assert ServedCertificateProbe(why=f"{result.message}; retried later").names_with_wrong_certificate == names

@@ -18,7 +18,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.host_report import (
+    MISSING_CHAIN_WARNING,
+    AgentHostReport,
+    InstalledCertificate,
+    ServedCertificateProbe,
+)
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
@@ -58,6 +63,7 @@ class Site:
     is_failing: bool = False
     is_revoked: bool = False
     is_down: bool = False
+    lacks_chain: bool = False
     stale_copy_expires: datetime | None = None
 
 
@@ -101,6 +107,8 @@ class Fleet:
             elif site.stale_copy_expires:
                 serial = f"{int(site.stale_copy_expires.timestamp()):x}"
                 probe = ServedCertificateProbe(serial=serial, not_after=format_rfc3339(site.stale_copy_expires))
+            elif site.lacks_chain:
+                probe = attrs.evolve(probe, why=f"nginx {MISSING_CHAIN_WARNING}")
             installed = InstalledCertificate(
                 issuer="test", domain=site.domain, serial=site.serial, fingerprint=site.serial, served=probe
             )
@@ -129,6 +137,8 @@ class Fleet:
                 site.stale_copy_expires = self.clock.at + rng.choice([0.5, 20]) * DAY
             case "host is down":
                 site.is_down = True
+            case "host omits the chain":
+                site.lacks_chain = True
             case "CA fails or recovers":
                 self.set_ca_down(not self.is_ca_down)
             case "discovery":
@@ -142,6 +152,7 @@ class Fleet:
 
     def repair(self, site: Site) -> None:
         site.is_down = False
+        site.lacks_chain = False
         site.stale_copy_expires = None
         self.issue(site)
 
@@ -149,6 +160,7 @@ class Fleet:
         if (
             site.is_revoked
             or site.is_down
+            or (site.lacks_chain and not site.stale_copy_expires)
             or min(site.expires, site.stale_copy_expires or site.expires) <= self.clock.at
         ):
             return "outage"
@@ -280,12 +292,19 @@ async def check_notifications(fleet: Fleet) -> None:
     text = " ".join(f"{alert.title} {alert.detail}" for alert in notified)
     assert bool(notified) == bool(listed) == bool(problems)
     assert all(name in text for name, level in problems.items() if level == "outage" or not fleet.is_ca_down)
-    if "outage" in problems.values():
-        assert any(alert.severity == "bad" for alert in notified)
     first_notified = min((format_rfc3339(alert.by) for alert in notified if alert.by), default=None)
     assert first_notified == min((alert["outage_at"] for alert in listed if alert["outage_at"]), default=None)
     if listed:
         assert listed[0]["outage_at"] == (await fleet.read("/api/v1/status"))["outage"]["at"]
+
+
+async def check_each_outage_has_a_critical_alert(fleet: Fleet, owner: str) -> None:
+    headers = fleet.api.token(username=owner) if owner else ADMIN
+    listed = [alert for alert in await fleet.read("/api/v1/alerts", headers) if alert["severity"] == "critical"]
+    notified = [alert for alert in await fleet.list_notified(owner) if alert.by and alert.by <= fleet.clock.at]
+    for outage in await fleet.read("/api/v1/health?level=outage", headers):
+        assert outage["title"] in str(listed)
+        assert any(outage["title"] in alert.title + alert.detail and alert.severity == "bad" for alert in notified)
 
 
 async def check_cli(fleet: Fleet) -> None:
@@ -308,13 +327,15 @@ async def check_cli(fleet: Fleet) -> None:
 async def check_server_interfaces(fleet: Fleet, rng: Random) -> None:
     await check_api(fleet)
     await check_api(fleet, rng.choice(["alice", "bob"]))
+    for owner in ("", "alice", "bob"):
+        await check_each_outage_has_a_critical_alert(fleet, owner)
     await check_problem_list(fleet)
     await check_exports(fleet)
     await check_pages(fleet, rng.choice(fleet.sites))
     await check_notifications(fleet)
 
 
-FAULTS = ["renewal fails", "revocation", "host has a stale copy", "host is down", "discovery"]
+FAULTS = ["renewal fails", "revocation", "host has a stale copy", "host is down", "host omits the chain", "discovery"]
 EVENTS = [*FAULTS, "renewal fails", *2 * ["CA fails or recovers"], *3 * ["two days pass", "repair"]]
 
 
@@ -493,3 +514,11 @@ async def test_certificate_served_without_its_intermediate_is_an_outage_until_th
             report = AgentHostReport(host="web", certificates=(installed,))
             fleet.api.services.activity.reports.accept_report(site.owner, report)
             assert [row["domain"] for row in await fleet.read("/api/v1/certificates?health=outage")] == outages
+            await check_each_outage_has_a_critical_alert(fleet, site.owner)
+
+
+async def test_cli_gives_no_start_for_an_outage_whose_start_is_unknown() -> None:
+    async with open_fleet() as fleet, serving(fleet.api.app) as server:
+        await fleet.apply("host is down", Random(1))
+        environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
+        assert re.search(r"Outage: +in progress: ", (await run_cli("status", environ=environ)).stdout)

@@ -21,6 +21,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import AcmeManagerError
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.tls_probe.starttls import TlsUnavailable
@@ -451,3 +452,43 @@ async def test_impact_lists_the_endpoints_of_a_renamed_certificate() -> None:
         await monitor.send("POST", "certificate/rename", {"id": "alice/shop", "new_id": "alice/store"})
         preview = await monitor.send("POST", "impact", {"action": "revoke", "certificates": ["alice/store"]})
         assert f"{SHOP}:443" in [dependent["name"] for dependent in preview["impacts"][0]["dependents"]]
+
+
+@pytest.mark.parametrize(("host", "alert_count"), [(SHOP, 1), ("web2", 2)])
+async def test_outdated_host_explains_only_its_own_endpoint(host: str, alert_count: int) -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True)
+        old = monitor.api.world.state.certificates.get("alice/shop")
+        await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
+        await monitor.run_checks(hours=25)
+        served = ServedCertificateProbe(ok=True, serial=old.serial)
+        installed = InstalledCertificate(name="shop", fingerprint=old.fingerprint, served=served)
+        report = AgentHostReport(host=host, certificates=(installed,))
+        monitor.api.services.activity.reports.accept_report("alice", report)
+        assert len(await monitor.list_notified_alerts()) == alert_count
+
+
+async def test_endpoint_with_a_problem_is_checked_once_soon_after_a_renewal() -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True)
+        await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
+        await monitor.run_checks(hours=25)
+        await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
+        monitor.network.connections.clear()
+        for _ in range(3):
+            await monitor.run_checks(minutes=3)
+        assert len(monitor.network.connections) == 1
+
+
+async def test_expiry_between_two_checks_is_in_the_past_tense() -> None:
+    async with open_monitor() as monitor:
+        monitor.network.servers["127.0.0.1"] = issue_chain(
+            start=NOW - timedelta(days=9), end=NOW + timedelta(minutes=5)
+        )
+        await monitor.add()
+        for minutes, text in ((0, "expires on"), (10, "expired on")):
+            await monitor.run_checks(minutes=minutes)
+            (alert,) = await monitor.list_notified_alerts()
+            assert text in alert.detail

@@ -110,3 +110,13 @@ async def test_later_zone_or_host_of_a_notified_cause_is_sent_only_if_worse(prob
         assert await list_notified_receivers(site) == []
         problems.append(build_consequence("alice", "web3", outage_at=NOW))
         assert await list_notified_receivers(site) == [ADMINISTRATORS, "alice"]
+
+
+async def test_problems_that_were_sent_apart_escalate_in_one_notification(problems, monkeypatch):
+    outage_at = NOW + timedelta(minutes=8)
+    async with open_site(monkeypatch) as site:
+        problems += [build_consequence("alice", name, caused_by="", outage_at=outage_at) for name in ("web1", "web2")]
+        await site.dispatch()
+        problems[1] = replace(problems[1], caused_by="web1")
+        assert await list_notified_receivers(site) == []
+        assert await list_notified_receivers(site) == [ADMINISTRATORS, "alice"]

@@ -68,4 +68,4 @@ async def test_fields_of_format_29_wait_for_all_nodes(monkeypatch):
         assert await site.dispatch()
         history = await site.api.world.base.collections.open(SENT_NOTIFICATIONS).reread("")
         stored = msgspec.json.encode([history, site.api.services.silencer.store.list_active()]).decode()
-        assert not [field for field in ("rank", "cause", "includes_consequences") if f'"{field}"' in stored]
+        assert not [field for field in ("rank", "cause", "outages", "includes_consequences") if f'"{field}"' in stored]

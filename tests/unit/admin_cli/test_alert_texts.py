@@ -1,0 +1,25 @@
+"""The CLI prints advice that can be run as it is, and keeps the reasons of a status apart."""
+
+from __future__ import annotations
+
+from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.errors import IssuerUnavailable
+from tests.parts.admin_cli import run_cli
+from tests.unit.api.cluster.forecasts import issued
+from tests.unit.api.served import serving
+from tests.unit.api.world import ADMIN, open_api
+
+
+async def test_csr_command_names_the_certificate_and_reasons_are_sentences() -> None:
+    async with open_api() as api, serving(api.app) as server:
+        environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
+        api.world.state.publish_certificate(issued("due.example", 80, issuer="imported", imported=True))
+        for arguments in (["status"], ["certificate", "show", "due.example"]):
+            output = (await run_cli(*arguments, environ=environ)).stdout
+            assert "due.example" in output.partition("acme-manager certificate csr")[2].partition(",")[0]
+        failing = issued("failing.example", 70, serial="a1", fingerprint="a1")
+        api.world.state.publish_certificate(failing)
+        failure = RenewalState(leaf="a1", failures=3, error="no such zone", cause="dns")
+        api.world.state.publish_renewal_state(failing.key, failure)
+        api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        assert "no such zone. " in (await run_cli("health", environ=environ)).stdout
