@@ -11,13 +11,12 @@ from acme_manager.admin_cli.output import Columns
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.status import format_health, merge_status_columns
 from acme_manager.admin_cli.text import format_relative_time
-from acme_manager.domain.text.sentences import format_as_sentence
 
 
 def _describe_reasons(problem: JsonObject) -> str:
     """Return the reasons as sentences, starting with an exposed key."""
     reasons = sorted(problem["health"]["reasons"], key=lambda reason: reason["code"] != "key_disclosed")
-    return " ".join(format_as_sentence(reason["message"]) for reason in reasons)
+    return " ".join(reason["message"].removesuffix(".") + "." for reason in reasons)
 
 
 _COLUMNS: Columns = {
