@@ -20,6 +20,8 @@ _MAX_ADDRESSES = 4
 _MAX_REDIRECTS = 5
 _MAX_RESPONSE_BYTES = 64 * 1024
 
+EXTERNAL_REDIRECT = "redirects the challenge request to "
+
 ReachabilityResult = tuple[bool | None, str]
 """Whether this server answered, or None if the probe was inconclusive, and a description of the result."""
 ReachabilityCheck = Callable[[str, Sequence[str]], Awaitable[ReachabilityResult]]
@@ -58,9 +60,7 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
                 url = url.join(response.headers["location"])
                 # A CA would follow the redirect, but this probe does not.
                 if url.host != domain or url.port is not None:
-                    return None, (
-                        f"{address} redirects the challenge request to {url.scheme}://{url.netloc.decode('ascii')}"
-                    )
+                    return None, (f"{address} {EXTERNAL_REDIRECT}{url.scheme}://{url.netloc.decode('ascii')}")
         except (httpx.TransportError, httpx.InvalidURL) as error:
             return None, f"this server can't connect to {address}: {error}"
         return False, f"{address} redirects the challenge request too many times"

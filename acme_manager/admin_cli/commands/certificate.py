@@ -15,6 +15,7 @@ from acme_manager.admin_cli.commands import (
     certificate_download,
     certificate_import,
     certificate_order,
+    certificate_rename,
     certificate_revocation,
 )
 from acme_manager.admin_cli.commands.certificate_lookup import (
@@ -285,6 +286,7 @@ for _command in (
     certificate_order.request_certificate,
     certificate_download.download_certificate,
     certificate_order.update_certificate,
+    certificate_rename.rename_certificate,
     certificate_order.renew_certificate,
     certificate_order.cancel_order,
     certificate_import.import_certificate,

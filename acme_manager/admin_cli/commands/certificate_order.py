@@ -112,11 +112,14 @@ _setting_options = combine_options(
     """,
 )
 @click.argument("domains", nargs=-1, required=True, metavar="DOMAIN...")
-@click.option("--issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or your only issuer.")
+@click.option(
+    "--issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or the only one that suits the names."
+)
 @click.option("--owner", metavar="OWNER", help="Needed only if the server has several owners.")
 @click.option("--name", metavar="NAME", help="An identifier that lets you change the issuer and domain later.")
 @_setting_options
 @click.option("--dry-run", is_flag=True, help="Check the names, DNS, CAA records and rate limits, and order nothing.")
+@click.option("--skip-checks", is_flag=True, help="Order even if a DNS check fails. Default without a terminal.")
 @click.pass_obj
 def request_certificate(
     session: Session,
@@ -125,6 +128,7 @@ def request_certificate(
     owner: str | None,
     purpose: str | None,
     dry_run: bool,
+    skip_checks: bool,
     **settings: Any,
 ) -> int:
     """Request a server, wildcard or client certificate, and wait until it is issued.
@@ -135,6 +139,8 @@ def request_certificate(
     If a name is protected, an approval request is sent, and the exit code is 5. The server issues the
     certificate as soon as the request is approved.
     """
+    if dry_run and skip_checks:
+        raise click.UsageError("a dry run reports every problem: use --dry-run without --skip-checks")
     owner, primary_domain = split_owner_of_address(domains[0], owner)
     domains = (primary_domain, *domains[1:])
     if settings["name"]:
@@ -146,6 +152,11 @@ def request_certificate(
     if body["domain"].startswith(_SPIFFE_SCHEME) and not body.get("name"):
         body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
         print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")
+    prepared = _prepare_request(client, owner, body)
+    body |= {field: prepared[field] for field in ("issuer", "dns_challenge") if prepared.get(field)}
+    for note in prepared.get("notes", ()):
+        print_note(f"Note: {note}.")
+    # The server has made no choice, or is too old to choose.
     if "issuer" not in body:
         body["issuer"] = _choose_issuer(client, owner)
     has_wildcard = any("*" in domain for domain in domains)
@@ -155,6 +166,7 @@ def request_certificate(
             print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
     if dry_run:
         return _check_request(session, client, owner, body)
+    _report_blockers(prepared.get("blockers", []), stop=can_prompt() and not skip_checks)
     query = {"owner": owner, "queue": True, "purpose": purpose}
     reference = CertificateRef.from_json({**body, "owner": owner or ""})
     with _follow_order(session, client, reference):
@@ -205,7 +217,8 @@ def update_certificate(
     if not reference.name and CertificateRef.from_json({**stored[0], **changes}) != reference:
         raise InvalidInput(
             f"{reference.label} has no name, so its issuer and primary domain can't change",
-            f"Keep {reference.domain} as the first domain, or request a new certificate.",
+            f"Keep {reference.domain} as the first domain, or name the certificate first: "
+            + format_certificate_command("rename", reference.id, "NAME"),
         )
     if "dns_challenge" in changes or "http_challenge" in changes:
         cleared |= {"dns_challenge", "http_challenge"}
@@ -428,6 +441,29 @@ def _read_csr(file_name: str) -> str:
     return base64.b64encode(content).decode()
 
 
+def _prepare_request(client: ApiClient, owner: str | None, body: JsonObject) -> JsonObject:
+    """Return the server's choices and blockers for a request; nothing if the server is too old, or refuses."""
+    try:
+        with show_progress("Checking the request"):
+            return dict(client.request("POST", "/certificate/prepare", query={"owner": owner}, body=body).json())
+    except ApiError as error:
+        if error.status == HTTPStatus.UNAUTHORIZED:
+            raise
+        return {}  # the request itself reports the error, and records it in the audit log
+
+
+def _report_blockers(blockers: list[JsonObject], *, stop: bool) -> None:
+    """Warn about failed checks, or with `stop`, raise CliError."""
+    if blockers and stop:
+        fixes = [f"Fix: {adapt_advice_to_terminal(blocker['remedy'])}" for blocker in blockers if blocker.get("remedy")]
+        raise CliError(
+            "\n".join(blocker["detail"] for blocker in blockers),
+            "\n".join([*fixes, "Nothing was ordered. To order anyway, add --skip-checks."]),
+        )
+    for blocker in blockers:
+        print_note(f"Warning: {blocker['detail']}", "yellow")
+
+
 def _choose_issuer(client: ApiClient, owner: str | None) -> str:
     """Return the default issuer, or else the only issuer that the caller may use. Raises InvalidInput."""
     issuers = client.get("/certificates/options", {"owner": owner})["issuers"]
@@ -437,8 +473,12 @@ def _choose_issuer(client: ApiClient, owner: str | None) -> str:
         if issuer.get("default"):
             print_note(f"Using the default issuer: --issuer {issuer['name']}.")
             return str(issuer["name"])
-    lines = [f"--issuer {issuer['name']}: {issuer['description']}" for issuer in issuers]
-    advice = "\n  ".join(["Add one of these options:", *lines])
+    advice = "Add one of these options:"
+    for issuer in issuers:
+        description = issuer["description"] or ("private CA" if issuer.get("is_private_ca") else "")
+        advice += f"\n  --issuer {issuer['name']}: {description}".removesuffix(": ")
+    if client.is_admin:
+        advice += "\nTo choose once for all requests, run 'acme-manager issuer set-default ISSUER'."
     if not issuers and client.is_admin:
         raise InvalidInput("there is no issuer", "To add one, see 'acme-manager issuer create --help'.")
     raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")

@@ -25,6 +25,7 @@ from acme_manager.actions.certificates.listing import (
     encode_certificate_metadata,
 )
 from acme_manager.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
+from acme_manager.actions.certificates.request_defaults import complete_request, find_order_blockers
 from acme_manager.api.access.queued_requests import (
     QueuedRequestResponse,
     QueueQuery,
@@ -47,6 +48,7 @@ from acme_manager.api.certificates.schemas import (
     OrderAttemptListResponse,
     PreflightCheckResponse,
     PreflightReportResponse,
+    PreparedRequestResponse,
 )
 from acme_manager.api.hosts.agent_exchange import compute_list_version, format_cluster_nodes_header
 from acme_manager.domain.access.filter import CertificateAccessFilter
@@ -697,5 +699,32 @@ async def check_certificate() -> Response:
     return json_response(
         PreflightReportResponse(
             ok=ok, findings=[build_struct_from_attributes(PreflightCheckResponse, finding) for finding in findings]
+        )
+    )
+
+
+@check_routes.post("/prepare")
+@describe_route(
+    {200: PreparedRequestResponse},
+    body=CertificateParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 408, 413, 500, 503),
+    is_dry_run=True,
+)
+async def prepare_certificate_request() -> Response:
+    """Choose the issuer and the challenge of a request, as the web UI and the CLI do.
+
+    Changes nothing: send the chosen values with the request. Requires the scope `create`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    params, notes = await complete_request(viewer, caller, params)
+    blockers = await find_order_blockers(caller, params)
+    return json_response(
+        PreparedRequestResponse(
+            issuer=params.issuer,
+            dns_challenge=params.dns_challenge,
+            notes=[note.detail for note in notes],
+            blockers=[build_struct_from_attributes(PreflightCheckResponse, blocker) for blocker in blockers],
         )
     )

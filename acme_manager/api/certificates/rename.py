@@ -6,7 +6,7 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.actions.certificates.rename import preview_rename, rename_with_audit
 from acme_manager.domain.audit.actions import RENAME_ACTION
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -15,9 +15,9 @@ from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
 from acme_manager.http_server.requests.auth import describe_admin_route
 from acme_manager.http_server.requests.bodies import read_json_body
-from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.http_server.requests.request import current_request
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.impact.model import Impact, ImpactAction
+from acme_manager.services.impact.model import Impact
 
 routes = Blueprint("certificate_rename", __name__, url_prefix="/api/v1/certificate")
 
@@ -58,24 +58,17 @@ async def rename_certificate() -> Response:
     request.
     """
     request = current_request()
-    services = current_services()
     params = await read_json_body(RenameParams, strict=True)
     request.set_audit_subject(Ref(kind=ObjectKind.CERTIFICATE, name=params.id))
     if params.preview:
         request.audit_action = None
     old_id = _parse_id(params.id, "id")
-    moved = await services.certificate_moves.rename(
-        old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, preview=params.preview
-    )
+    new_id = _parse_id(params.new_id, "new_id")
     impact = None
     if params.preview:
-        current = services.certificates.actions.get_for_change(old_id, None)
-        action = ImpactAction.RENAME if moved.owner == current.owner else ImpactAction.TRANSFER
-        impact = await services.impact.analyze_certificate(current, action, CertificateAccessFilter(current.owner))
+        moved, impact = await preview_rename(old_id, new_id, request.if_match_versions)
     else:
-        previous = services.certificates.actions.resolve_id(old_id)
-        sender = build_audit_sender_fields(request, services.cluster)
-        services.audit.record_move(RENAME_ACTION, moved, previous, status=200, **sender)
+        moved = await rename_with_audit(old_id, new_id, request.if_match_versions)
         request.audit_action = None
     return json_response(RenameResponse(id=moved.key, version=moved.version, impact=impact))
 

@@ -115,6 +115,18 @@ class PreflightReportResponse(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[PreflightCheckResponse]
 
 
+class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The `issuer` and `dns_challenge` for a request, which are empty if the server has made no choice.
+
+    `notes` explain the choices. `blockers` are the DNS faults that would make the CA refuse the order.
+    """
+
+    issuer: str
+    dns_challenge: str
+    notes: list[str]
+    blockers: list[PreflightCheckResponse]
+
+
 _REVOCATION_REASON_SCHEMA = {
     "enum": ["", *(text for reason in RevocationReason for text in (reason.name, str(reason.value)))]
 }

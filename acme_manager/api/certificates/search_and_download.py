@@ -263,6 +263,7 @@ class IssuerOption(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     default: bool
+    is_private_ca: bool
     description: str
     challenge: str
     error: str

@@ -15,6 +15,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.config.model import AUTO
 from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
@@ -34,7 +35,7 @@ from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
-from acme_manager.http01.reachability import ReachabilityCheck, check_http01_reachability
+from acme_manager.http01.reachability import EXTERNAL_REDIRECT, ReachabilityCheck, check_http01_reachability
 from acme_manager.object_ids import shorten_id
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
@@ -209,6 +210,44 @@ class PreflightChecker:
         ]
         results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
         return [*check_names_valid(request), *(result for results in results_by_check for result in results)]
+
+    async def find_blockers(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
+        """Return the DNS faults that make the CA refuse a valid and authorized request.
+
+        Port 80 is not probed, because the CA takes another network path.
+        """
+        config = self.deps.context.settings.issuers.get(params.issuer)
+        if config is None or self.deps.issuers.is_private_ca(params.issuer):
+            return []
+        checks = {"challenge", DNS_PERSIST_01_TYPE, "dnssec"}
+        if not config.fallback:  # the CAA records may allow a fallback CA
+            checks.add("caa")
+        results = await self._run_order_checks(PreflightRequest.from_params(caller, params), checks, may_probe=False)
+        return [result for result in results if result.ok is False]
+
+    async def prefers_dns_challenge(self, caller: Token, params: CertificateParams) -> bool:
+        """Return True if DNS credentials can validate an authorized request whose HTTP challenge is unreachable."""
+        request = PreflightRequest.from_params(caller, params)
+        _, responder = self.deps.issuers.resolve_challenges(request.certificate)
+        if not (responder and all(self.dns.has_credentials_for(name.value, caller.username) for name in request.names)):
+            return False
+        results = await self._run_order_checks(request, {"challenge"}, may_probe=True)
+        # A check that passed or could not run has no remedy. The CA follows a redirect, unlike the probe.
+        if not any(result.remedy and EXTERNAL_REDIRECT not in result.detail for result in results):
+            return False
+        return not await self.find_blockers(caller, attrs.evolve(params, dns_challenge=AUTO))
+
+    async def _run_order_checks(
+        self, request: PreflightRequest, names: set[str], *, may_probe: bool
+    ) -> list[PreflightResult]:
+        issuer = IssuerMetadataCache(self.deps.issuers, request.params.issuer)
+        checks = [
+            (name, check)
+            for name, check in self._list_order_checks(request, issuer, may_probe=may_probe)
+            if name in names
+        ]
+        results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
+        return [result for results in results_by_check for result in results]
 
     def _list_order_checks(
         self, request: PreflightRequest, issuer: IssuerMetadataCache, *, may_probe: bool

@@ -74,6 +74,7 @@ FIELD_LABELS: Mapping[str, str] = {
     "challenge": "Challenge",
     "dns_other": "Other DNS provider",
     "name": "Name",
+    "new_name": "Name",
     "labels": "Labels",
     "bundle": "Bundle",
     "reason": "Reason",

@@ -20,13 +20,22 @@ from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     find_visible_certificate,
 )
-from acme_manager.config.model import AUTO
+from acme_manager.actions.certificates.rename import preview_rename, rename_with_audit
+from acme_manager.actions.certificates.request_defaults import (
+    IssuersByPurpose,
+    can_choose_issuer_by_name,
+    choose_wildcard_challenge,
+    complete_request,
+    find_order_blockers,
+    group_issuers_by_purpose,
+)
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     CertificateParams,
     certificate_to_json,
+    is_server_certificate,
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.certificates.names import derive_certificate_name
@@ -36,6 +45,7 @@ from acme_manager.domain.request_bodies import PreflightResult, parse_revocation
 from acme_manager.errors import (
     AcmeManagerError,
     ApprovalPending,
+    Conflict,
     InvalidRequest,
 )
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -53,12 +63,8 @@ from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.access.approvals import parse_approval_purpose, queue_for_approval
 from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.certificates.defaults import (
-    IssuersByPurpose,
     apply_purpose,
-    group_issuers_by_purpose,
-    needs_dns_challenge,
     preselect_default_issuer,
-    preselect_dns_challenge,
     preselect_latest_issuer,
     preselect_purpose,
 )
@@ -78,7 +84,7 @@ from acme_manager.web.certificates.form_helpers import (
 )
 from acme_manager.web.rendering.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
-from acme_manager.web.rendering.page import redirect_to, render_page
+from acme_manager.web.rendering.page import ConfirmationRequired, redirect_to, render_page
 
 routes = Blueprint("ui_certificate_changes", __name__, url_prefix="/ui")
 
@@ -87,6 +93,14 @@ _UPDATE_TEMPLATE = "certificates/edit.html"
 _REQUEST_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "san": "domain"}  # one field for all names
 _CLIENT_FIELD_ALIASES = {**_REQUEST_FIELD_ALIASES, "issuer": "client_issuer"}
 _MAX_LISTED_HOSTS = 50  # on the page that confirms a revocation or deletion
+
+
+class OrderBlocked(ConfirmationRequired):
+    """Preflight checks show that the CA would refuse an order."""
+
+    def __init__(self, blockers: Sequence[PreflightResult]) -> None:
+        super().__init__(f"nothing was ordered, because a check failed: {blockers[0].detail}")
+        self.blockers = blockers
 
 
 @form_page(routes, "certificate-request", restorable=True)
@@ -101,15 +115,18 @@ async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseE
             form = form.with_values(bundle="on")
     needs_issuer = error is None and not form["issuer"] and len(issuers[CertificatePurpose.SERVER]) > 1
     owner = _authorize_requested_owner(viewer, form) if needs_issuer else ""
-    if owner:
+    if owner and not can_choose_issuer_by_name(choices.issuers):
         form = await preselect_latest_issuer(viewer, form, owner, issuers)
+    context = _build_request_form_context(viewer, form, choices, issuers)
+    if isinstance(error, OrderBlocked):
+        context |= {"preflight_results": error.blockers, "is_blocked": True}
     return await render_certificate_form(
         _REQUEST_TEMPLATE,
         viewer,
         choices,
         error,
         field_aliases=_CLIENT_FIELD_ALIASES if form["usage"] == CertificatePurpose.CLIENT else _REQUEST_FIELD_ALIASES,
-        **_build_request_form_context(viewer, form, choices, issuers),
+        **context,
     )
 
 
@@ -119,11 +136,14 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     form = _apply_default_name(apply_purpose(form))
     owner = _authorize_requested_owner(viewer, form)
     check_new_owner(owner)
-    if needs_dns_challenge(form):
-        form = await preselect_dns_challenge(viewer, form, await _get_request_form_choices(viewer, form))
+    form, _ = await _complete_form(viewer, form, owner)
+    audit_and_require_scope(viewer, _build_requested_certificate_id(owner, form), Scope.CREATE)
     caller = viewer.get_acting_token(owner)
     params = parse_certificate_form(form)
     purpose = parse_approval_purpose(form)
+    blockers = [] if form.is_checked("skip_checks") else await find_order_blockers(caller, params)
+    if blockers:
+        raise OrderBlocked(blockers)
     try:
         certificate_id = await current_services().certificates.actions.begin_request(caller, params)
     except ApprovalPending as pending:
@@ -176,18 +196,30 @@ async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response
     issuers = await group_issuers_by_purpose(choices)
     requested = _apply_default_name(apply_purpose(form))
     owner = _authorize_requested_owner(viewer, requested)
-    if needs_dns_challenge(requested):
-        requested = await preselect_dns_challenge(viewer, requested, choices)
-    results = await run_form_preflight(viewer, requested, owner)
-    if requested["challenge"] not in {"", f"dns:{AUTO}"} and not form["challenge"]:
-        provider = requested["challenge"].removeprefix("dns:")
-        detail = f"a wildcard needs DNS-01, so the DNS provider '{provider}' is used"
-        results.append(PreflightResult(check="challenge", ok=None, detail=detail))
+    notes: list[PreflightResult] = []
+    with suppress(InvalidRequest):  # the preflight check reports it
+        requested, notes = await _complete_form(viewer, requested, owner)
+    results = [*await run_form_preflight(viewer, requested, owner), *notes]
     duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, requested))
     overlapping = [] if duplicate else await find_certificates_covering_form_names(viewer, requested)
     context = _build_request_form_context(viewer, preselect_purpose(form, issuers), choices, issuers)
     context |= {"preflight_results": results, "duplicate": duplicate, "overlapping": overlapping}
     return await render_page(_REQUEST_TEMPLATE, viewer, **context)
+
+
+async def _complete_form(viewer: Viewer, form: Form, owner: str) -> tuple[Form, list[PreflightResult]]:
+    """Return a server certificate's form with the automatic choices, and notes on them. Raises InvalidRequest."""
+    if form["usage"] == CertificatePurpose.CLIENT or not form["domain"]:
+        return form, []
+    form.reject_private_keys()
+    params, notes = await complete_request(viewer, viewer.get_acting_token(owner), parse_certificate_form(form))
+    if params.issuer and not form["issuer"]:
+        issuers = await group_issuers_by_purpose(await _get_request_form_choices(viewer, form))
+        if all(issuer.name != params.issuer for issuer in issuers[CertificatePurpose.SERVER]):
+            raise InvalidRequest("select an issuer for server certificates", "issuer")
+    if params.dns_challenge:
+        form = form.with_values(challenge=f"dns:{params.dns_challenge}")
+    return form.with_values(issuer=params.issuer), notes
 
 
 def _apply_default_name(form: Form) -> Form:
@@ -222,6 +254,8 @@ def _build_request_form_context(
         server_issuers=issuers[CertificatePurpose.SERVER],
         client_issuers=issuers[CertificatePurpose.CLIENT],
         preflight_results=[],
+        is_blocked=False,
+        has_automatic_issuer=can_choose_issuer_by_name(choices.issuers),
         duplicate=None,
         overlapping=[],
         labels={**FIELD_LABELS, "domain": names_label},
@@ -342,6 +376,12 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     caller = viewer.get_acting_token(certificate.owner)
     await preparse_large_san_and_csr(params)
     reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params)
+    if "new_name" in form.fields and form["new_name"] != certificate.name.strip():
+        if reissue_fields or params.revoke:
+            raise InvalidRequest(
+                "save the new name first, and then the changes that need a new certificate", "new_name"
+            )
+        return await _update_and_rename(viewer, form, certificate, params)
     if reissue_fields:
         require_confirmed_impact(form, await _analyze_update(viewer, certificate, params))
     purpose = parse_approval_purpose(form)
@@ -354,6 +394,30 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     current_request().changes_only_memory = bool(reissue_fields)
     await report_dropped_names(current_services().impact, certificate, [params.domain, params.san], caller)
     return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
+
+
+async def _update_and_rename(viewer: Viewer, form: Form, current: Certificate, params: CertificateParams) -> Response:
+    """Save the settings that need no order, and then the new name. An invalid name changes nothing."""
+    viewer.require_admin()
+    new_id = CertificateId(current.owner, current.issuer, current.domain, form["new_name"])
+    try:
+        _, impact = await preview_rename(current.id, new_id, None)
+    except (InvalidRequest, Conflict) as error:
+        raise InvalidRequest(str(error), "new_name") from error
+    require_confirmed_impact(form, impact)
+    has_other_changes = params != _parse_update_form(certificate_to_form(current), current)
+    if has_other_changes:
+        updated = await current_services().certificates.actions.update(
+            viewer.get_acting_token(current.owner),
+            params,
+            versions={current.version},
+            on_changes=current_request().set_audit_detail,
+        )
+        current = updated.certificate
+    moved = await rename_with_audit(current.id, new_id, {current.version})
+    if not has_other_changes:
+        current_request().audit_action = None
+    return redirect_to(build_certificate_page_url(moved.id, flash="changed"))
 
 
 @show_update_certificate_form.on_submit(address="certificate-update-check", any_node=True)
@@ -395,11 +459,11 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
 
 async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: Certificate) -> Form:
     """Select a DNS challenge if the edit adds a wildcard that the issuer's default challenge can't validate."""
-    if not needs_dns_challenge(form) or any(identifier.wildcard for identifier in current.identifiers):
+    if any(identifier.wildcard for identifier in current.identifiers):
         return form
     caller = viewer.get_acting_token(current.owner)
-    choices = await current_services().certificates.request_choices.list_choices(caller, any_owner=viewer.admin)
-    return await preselect_dns_challenge(viewer, form, choices)
+    provider = await choose_wildcard_challenge(viewer, caller, _parse_update_form(form, current))
+    return form.with_values(challenge=f"dns:{provider}") if provider else form
 
 
 def _parse_update_form(form: Form, current: Certificate) -> CertificateParams:
@@ -432,6 +496,7 @@ async def _build_update_form_context(
         form,
         choices,
         certificate=current,
+        can_rename=viewer.admin and not (current.csr or current.acme_account or is_server_certificate(current)),
         reissue_reasons=reissue_labels,
         impact=impact,
         unconfirmed=None,

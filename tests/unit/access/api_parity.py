@@ -32,7 +32,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /certificate-pkcs12": ["POST /certificates/pkcs12"],
     "GET /certificate-request": ["GET /certificates/options"],
     "POST /certificate-request": ["POST /certificate"],
-    "POST /certificate-check": ["POST /certificate/check"],
+    "POST /certificate-check": ["POST /certificate/check", "POST /certificate/prepare"],
     "POST /certificate-update": ["PUT /certificate"],
     "POST /certificate-update-check": ["POST /certificate/check"],
     "POST /certificate-renew": ["POST /certificate/renew", "POST /certificate/renew/check"],

@@ -128,6 +128,14 @@ CERTIFICATE_API = (
         shows="you may request these names",
         changes=False,
     ),
+    Route(
+        "POST /api/v1/certificate/prepare",
+        WRITERS,
+        query=SHOP,
+        json=NEW_CERTIFICATE,
+        shows="blockers",
+        changes=False,
+    ),
     # A token names another owner.
     Route("POST /api/v1/certificate/replace-key", WRITERS, json=OF_SHOP, refused_with=400),
     Route(

@@ -43,6 +43,7 @@ DRY_RUNS = {
     "certificate download": (DOMAIN, [f"{DOMAIN}.crt"], None),
     "certificate update": (f"{DOMAIN} --days 30 --revoke-old", [CERTIFICATE_ID, "-> 30", HOST], None),
     "certificate replace-key": (f"{DOMAIN} --revoke-token {{host_token}}", [CERTIFICATE_ID, HOST], None),
+    "certificate rename": (f"{DOMAIN} renamed", [CERTIFICATE_ID, "shop/renamed"], None),
     "certificate cancel-order": (DOMAIN, [CERTIFICATE_ID], scenes.given_running_order),
     "certificate revoke": (DOMAIN, [CERTIFICATE_ID, HOST, "immediately"], None),
     "certificate delete": (DOMAIN, [CERTIFICATE_ID, HOST, "First outage: 20"], None),

@@ -1,0 +1,170 @@
+"""The web UI and the CLI complete, check and rename a certificate in the same way."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import asynccontextmanager
+
+import attrs
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.config.model import DnsCredentials
+from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.http01 import reachability
+from tests.fakes.dns import MemoryLookup
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
+from tests.parts.admin_cli import run_cli
+from tests.unit.api.served import serving
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.web.browser import administrator
+
+DOMAIN = "www.example.org"
+EDIT_PAGE = f"certificate-update?owner=default&issuer=test&domain={DOMAIN}"
+in_both_interfaces = pytest.mark.parametrize("interface", ["ui", "cli"])
+
+
+@attrs.frozen
+class Site:
+    api: Api
+    url: str
+
+    async def run(self, line, expect=0):
+        environ = {"ACME_MANAGER_URL": self.url, "ACME_MANAGER_API_KEY": "admin"}
+        result = await run_cli(*shlex.split(line), environ=environ)
+        assert result.exit_code == expect, result
+        return result.stdout + result.stderr
+
+    async def request(self, interface, domain):
+        if interface == "cli":
+            await self.run(f"certificate request {domain}")
+            return
+        browser = await administrator(self.api)
+        form = (await browser.get("certificate-request")).form("certificate-request")
+        assert (await browser.submit(form, domain=domain)).goes_to
+        await self.api.settle()
+
+    def configure(self, **changes):
+        settings = self.api.services.settings
+        settings.apply_config(attrs.evolve(settings.config, **changes))
+
+    def find(self, name=f"test/{DOMAIN}"):
+        return self.api.world.state.certificates.get(f"default/{name}")
+
+
+@asynccontextmanager
+async def open_site():
+    with capture_logs():
+        async with open_api() as api, serving(api.client.app) as server:
+            api.services.preflight.dns.lookup = MemoryLookup({f"{DOMAIN} A": ["127.0.0.1"]}, ["example.org"])
+            site = Site(api, server.url)
+            site.configure(issuers={"test": api.services.settings.issuers["test"]})
+            yield site
+
+
+@in_both_interfaces
+@pytest.mark.parametrize(
+    ("port_80", "dns_works", "expected"),
+    [("closed", True, "auto"), ("closed", False, ""), ("open", True, ""), ("redirected", True, "")],
+)
+async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface, port_80, dns_works, expected):
+    async def probe(_name, _addresses):
+        if port_80 == "redirected":
+            return None, reachability.EXTERNAL_REDIRECT
+        return (True, "reached") if port_80 == "open" else (None, "connection refused")
+
+    async def check_provider(*_):
+        return [PreflightResult(check="dns-01", ok=dns_works, detail="the provider's answer")]
+
+    monkeypatch.setattr("tests.unit.services.world.fake_http01_probe", probe)
+    monkeypatch.setattr("acme_manager.services.preflight.dns.check_dns01_prerequisites", check_provider)
+    async with open_site() as site:
+        credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org",))}
+        site.configure(dns_credentials=credentials)
+        monkeypatch.setattr(site.api.services.preflight.dns, "_credentials", credentials)
+        await site.request(interface, DOMAIN)
+        assert site.find().dns_challenge == expected
+
+
+@in_both_interfaces
+async def test_names_choose_between_acme_and_private_ca(interface):
+    class ServerRoleEngine(RootOnlyEngine):
+        async def read_if_allowed(self, path):
+            return {"server_flag": True}
+
+    async with open_site() as site:
+        add_private_ca(site.api.world.base, "lan", ServerRoleEngine())
+        await site.request(interface, DOMAIN)
+        assert site.find()
+        assert "issuer 'lan' is used" in await site.run("certificate request nas.lan --dry-run --days 99999", 4)
+        refusal = await site.run("certificate request a.example.org nas.lan", 2)
+        assert "--issuer lan: private CA" in refusal
+        assert "issuer set-default" in refusal
+
+
+async def test_form_orders_a_name_without_address_only_after_confirmation():
+    async with open_site() as site:
+        browser = await administrator(site.api)
+        page = await browser.get("certificate-request")
+        page = await browser.submit(page.form("certificate-request"), domain="wwww.example.org")
+        await site.api.settle()
+        assert not site.api.world.ca.placed
+        assert "neither an A nor an AAAA" in page.id("preflight").text
+        assert (await browser.submit(page.form("certificate-request"), skip_checks="on")).goes_to
+
+
+async def test_cli_stops_on_a_terminal_and_warns_a_script(monkeypatch):
+    async with open_site() as site:
+        assert "neither an A nor an AAAA" in await site.run("certificate request script.example.org")
+        monkeypatch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
+        assert "neither an A nor an AAAA" in await site.run("certificate request wwww.example.org", 1)
+        assert len(site.api.world.ca.placed) == 1
+        await site.run("certificate request wwww.example.org --skip-checks")
+        site.api.services.preflight.dns.lookup.failing.add("unknown.example.org")
+        await site.run("certificate request unknown.example.org")
+
+
+async def test_cli_renames_and_undoes_without_an_order():
+    async with open_site() as site:
+        await site.request("cli", DOMAIN)
+        output = await site.run(f"certificate rename {DOMAIN} web")
+        assert site.find("web")
+        assert not site.find()
+        await site.run(output.partition("run: acme-manager ")[2].splitlines()[0])
+        assert site.find()
+        assert len(site.api.world.ca.placed) == 1
+
+
+async def test_edit_form_renames_without_an_order():
+    async with open_site() as site:
+        await site.request("ui", DOMAIN)
+        browser = await administrator(site.api)
+        form = (await browser.get(EDIT_PAGE)).form("certificate-update")
+        for mistake in ({"new_name": "a/b", "labels": "a=b"}, {"new_name": "web", "san": "b.example.org"}):
+            assert "new_name" in (await browser.submit(form, **mistake)).wrong()
+        assert not site.find().labels
+        assert "name=web" in (await browser.submit(form, new_name="web", labels="a=b")).goes_to
+        assert site.find("web").labels == "a=b"
+        assert not site.find()
+        assert len(site.api.world.ca.placed) == 1
+
+
+@in_both_interfaces
+async def test_import_and_host_need_no_owner(tmp_path, interface):
+    bought = sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY
+    async with open_site() as site:
+        if interface == "cli":
+            (tmp_path / "shop.pem").write_bytes(bought)
+            await site.run(f"certificate import {tmp_path}/shop.pem --name shop --yes")
+            output = await site.run("host add shop")
+        else:
+            browser = await administrator(site.api)
+            form = (await browser.get("certificate-import")).form("certificate-import")
+            await browser.upload(form, {"shop.pem": bought}, name="shop")
+            form = (await browser.get("host-add?certificate=default/shop")).form("host-add")
+            output = (await browser.submit(form)).text
+        assert site.find("shop").imported
+        assert "curl" in output
+        assert '"default/shop"' in await site.run("host install-commands --json")
