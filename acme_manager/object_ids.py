@@ -10,6 +10,16 @@ def shorten_id(object_id: str) -> str:
     return object_id.split("/", 2)[-1] if object_id.startswith(f"{DEFAULT_OWNER}/") else object_id
 
 
+def omit_default_owner(owner: str) -> str:
+    """Return an owner for display: empty if nobody has chosen that owner."""
+    return "" if owner == DEFAULT_OWNER else owner
+
+
+def strip_default_owner(object_id: str) -> str:
+    """Return an ID without `default/`. Unlike `shorten_id`, keep the issuer, which tells a plan's entries apart."""
+    return object_id.removeprefix(f"{DEFAULT_OWNER}/")
+
+
 def append_owner(subject: str, owner: str) -> str:
     """Return `SUBJECT of OWNER`, or only the subject for the owner `default`."""
     return subject if owner == DEFAULT_OWNER else f"{subject} of {owner}"

@@ -20,8 +20,11 @@ from hypothesis import HealthCheck, settings
 from trio._core import _run as scheduler
 from trio.testing import MockClock
 
+from acme_manager.domain.endpoints.address_policy import IpAddress
 from acme_manager.observability import logs
 from acme_manager.observability.recent_warnings import recent_warnings
+from acme_manager.tls_probe.endpoint import EndpointProber
+from acme_manager.tls_probe.handshake import is_ip_address
 from tests.fakes.clock import virtual_clock
 from tests.parts.kept import kept_servers
 from tests.parts.private_network import enter_private_network
@@ -120,6 +123,21 @@ def no_services_of_the_machine() -> Iterator[None]:
         patch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", NO_SERVICE_CONFIGS)
         if not _HAS_PRIVATE_NETWORK:
             patch.setattr("acme_manager.agent.verification.services.find_tcp_listeners", list)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_dns_queries_for_endpoints() -> Iterator[None]:
+    """Keep the names of endpoints, which are resolved when they are added, away from the machine's name servers."""
+    resolve = EndpointProber.resolve
+
+    async def resolve_locally(prober: EndpointProber, host: str) -> set[IpAddress]:
+        if host != "localhost" and not is_ip_address(host):
+            raise OSError("Name or service not known")
+        return await resolve(prober, host)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(EndpointProber, "resolve", resolve_locally)
         yield
 
 

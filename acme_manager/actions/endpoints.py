@@ -105,6 +105,7 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
     current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
     _authorize_save(viewer, endpoint)
+    await services.checker.require_allowed_name([endpoint])
     if endpoint.certificate:
         try:
             certificate = find_certificate(viewer, endpoint.certificate)
@@ -163,6 +164,7 @@ async def monitor_certificate(
         endpoint = parse_endpoint(settings)
         _authorize_save(viewer, endpoint)
         endpoints.append(endpoint)
+    await current_services().endpoints.checker.require_allowed_name(endpoints)
     fields = {"port": str(params.port), "agent": params.agent, "hosts": hosts}
     current_request().set_audit_detail(describe_field_changes(None, fields))
     await current_services().endpoints.store.save(certificate.owner, endpoints)

@@ -88,7 +88,9 @@ async def find_receiver(name: str) -> NotificationReceiver:
 async def send_test_with_audit(name: str) -> NotificationAttempt:
     """Send a test notification, and return the result. Raises NotFound."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
-    return await current_services().notifier.send_test_message(name, current_services().instance_id)
+    attempt = await current_services().notifier.send_test_message(name, current_services().instance_id)
+    current_request().failure = attempt.failure
+    return attempt
 
 
 async def save_receiver_with_audit(

@@ -15,6 +15,7 @@ from acme_manager import __version__
 from acme_manager.admin_cli.connection import Connection, UntrustedServer, describe_network_error
 from acme_manager.admin_cli.contexts import Context
 from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, InvalidInput, NoAccess
+from acme_manager.admin_cli.output import can_prompt
 from acme_manager.server_url import API_PATH
 
 JsonObject = dict[str, Any]
@@ -194,6 +195,8 @@ class ApiClient:
         headers = self._build_credential_headers()
         headers["Accept"] = "application/json"
         headers["User-Agent"] = f"acme-manager/{__version__}"
+        if can_prompt():  # the server tells a person's download from a script's
+            headers["User-Agent"] += " (interactive)"
         if has_body:
             headers["Content-Type"] = "application/json"
         return headers

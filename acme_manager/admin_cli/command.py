@@ -25,6 +25,8 @@ _MAX_TIMEOUT_SECONDS = 86400
 _SELECTING_OPTIONS = frozenset(
     {"--owner", "--issuer", "--serial", "--serial-file", "--file", "--plan", "--deletion-id"}
 )
+_LARGE_INSTALLATION_HEADING = "For larger installations"
+_LARGE_INSTALLATION_NAMES = frozenset({"--owner", "--no-owner", "team", "approval"})
 _OUTPUT_FORMATS = ("json", "table")
 _FORMATS_OF_OTHER_TOOLS = ("csv", "jsonl", "wide", "yaml", "yml")
 
@@ -187,6 +189,21 @@ class Command(click.Command):
             if len(set(values_by_name.get(str(option.name), ()))) > 1:
                 raise click.UsageError(f"{max(option.opts, key=len)} can be given only once", ctx)
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the options and commands, with whole summaries. What only several owners need comes last."""
+        options = filter(None, (parameter.get_help_record(ctx) for parameter in self.get_params(ctx)))
+        commands = self.commands if isinstance(self, click.Group) else {}
+        summaries = [(name, get_summary(command)) for name, command in commands.items()]
+        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Commands": [], _LARGE_INSTALLATION_HEADING: []}
+        for heading, rows in (("Options", list(options)), ("Commands", summaries)):
+            for term, description in rows:
+                is_last = term.split()[0] in _LARGE_INSTALLATION_NAMES
+                sections[_LARGE_INSTALLATION_HEADING if is_last else heading].append((term, description))
+        for heading, rows in sections.items():
+            if rows:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples without wrapping them, so that they can be copied."""
         with formatter.section("Examples"):
@@ -199,11 +216,6 @@ class Group(Command, click.Group):
     """A group of commands, which its help lists in the order of their definition."""
 
     command_class = Command
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """List the commands with their whole summaries, which Click would cut off at the end of the line."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, get_summary(command)) for name, command in self.commands.items()])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command with this name or alias."""

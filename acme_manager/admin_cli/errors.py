@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import IO, Any
@@ -109,6 +110,9 @@ class ApiError(CliError):
                 "Repeat this command once 'acme-manager approval list' shows the approval."
             )
         lines = []
+        # The API keeps this sentence for the clients of the Go version.
+        if self.status == 401 and re.fullmatch("token id '.*' not found", self._format_message()):
+            lines.append("The API token was revoked, or belongs to another server.")
         if self.problem_type in _ADVICE_BY_PROBLEM_TYPE:
             lines.append(_ADVICE_BY_PROBLEM_TYPE[self.problem_type])
         elif self.problem.get("remedy") and self.status >= 500:

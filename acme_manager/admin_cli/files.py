@@ -66,12 +66,17 @@ def read_multiline_secret(file_name: str, field: str) -> str:
     return secret
 
 
+class EmptySecret(InvalidInput):
+    """A file or standard input contains no secret."""
+
+
 def read_secret_file(name: str) -> str:
     """Return the only line in a file or standard input. Raises InvalidInput, which never quotes the content."""
     lines = read_text_file(name).strip().splitlines()
     if len(lines) != 1:
         source = "standard input" if name == STANDARD_STREAM else name
-        raise InvalidInput(f"{source} must contain exactly one line with the secret, but has {len(lines)} lines")
+        error_type = InvalidInput if lines else EmptySecret
+        raise error_type(f"{source} must contain exactly one line with the secret, but has {len(lines)} lines")
     return lines[0]
 
 

@@ -260,6 +260,8 @@ def _describe_webhook_error(error: Exception) -> str:
         return f"the webhook did not respond within {_WEBHOOK_TIMEOUT_SECONDS:g} s"
     if isinstance(error, httpx.ProxyError):
         return f"the webhook can't be reached: {error}"
+    if isinstance(error, httpx.RemoteProtocolError):
+        return "the webhook closed the connection without a valid HTTP response: check its URL and its log"
     os_error = next((cause for cause in iter_error_chain(error) if isinstance(cause, OSError)), None)
     return (
         "the webhook can't be reached: "

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
+from ipaddress import ip_address
 from itertools import islice
+from urllib.parse import urlsplit
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.build import format_install_command
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
@@ -20,7 +23,7 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
 from acme_manager.errors import NotFound, RateLimited
-from acme_manager.http_server.endpoint import build_install_command
+from acme_manager.http_server.endpoint import build_install_command, current_server_endpoint
 from acme_manager.http_server.requests.request import (
     current_request,
     current_services,
@@ -29,6 +32,7 @@ from acme_manager.http_server.requests.request import (
 from acme_manager.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
 from acme_manager.services.access.invitations import Invitation
 from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER
+from acme_manager.tls_probe.handshake import is_ip_address
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_SETUP_STATUSES = 10
@@ -75,6 +79,23 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
     code, expires = await current_services().access.host_enrollment.create_enrollment_code(certificate, creator)
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
+
+
+def list_install_command_warnings() -> list[str]:
+    """Return the reasons why an install command from the current request may not work on a host."""
+    warnings = []
+    if not current_services().agent_packages.find_newest_files():
+        warnings.append(
+            "The install command works only on hosts that already have the agent. This server does not have the "
+            f"agent's packages. To add the packages, {format_install_command('agent')}"
+        )
+    host = urlsplit(current_server_endpoint().url).hostname or ""
+    if host == "localhost" or (is_ip_address(host) and ip_address(host).is_loopback):
+        warnings.append(
+            f"The install command works only on the server itself, because its address is {host}. For another host, "
+            "log in at an address that the host can reach, or set `ui.external_url` in config.yml."
+        )
+    return warnings
 
 
 async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]:

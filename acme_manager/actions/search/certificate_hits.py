@@ -25,6 +25,7 @@ from acme_manager.domain.certificates.titles import (
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.object_ids import omit_default_owner
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.services.certificates.deleted_list import DeletedCertificate
 from acme_manager.services.discovery.inventory import DiscoveryEntry
@@ -129,7 +130,11 @@ async def _build_record_hit(viewer: Viewer, record: Certificate, serial: str, fi
         id=record.key,
         title=format_certificate_title(record),
         link=build_certificate_page_url(record),
-        detail=" · ".join(filter(None, (format_certificate_subtitle(record), record.owner if viewer.sees_all else ""))),
+        detail=" · ".join(
+            filter(
+                None, (format_certificate_subtitle(record), omit_default_owner(record.owner) if viewer.sees_all else "")
+            )
+        ),
         serial=normalize_serial(serial),
         hosts=hosts[:_MAX_LISTED_HOSTS],
         host_count=len(hosts),

@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.object_ids import omit_default_owner
 from acme_manager.services.catalogue.views import correct_search_typos
 from acme_manager.services.search.storage_index import SearchCoverage
 from acme_manager.util.concurrency import CooperativeIterator, compute_in_thread
@@ -102,7 +103,9 @@ async def _collect_candidates(viewer: Viewer, query: GlobalQuery) -> Mapping[Sea
 
 def _build_token_hit(token: Token) -> SearchHit:
     link = build_page_url("token", id=token.id)
-    return SearchHit(id=token.id, title=token.token_name or token.purpose, link=link, detail=token.username)
+    return SearchHit(
+        id=token.id, title=token.token_name or token.purpose, link=link, detail=omit_default_owner(token.username)
+    )
 
 
 def _build_certificate_filter_candidates(field: str, names: Iterable[str]) -> SearchCandidates:
@@ -127,7 +130,7 @@ async def _collect_host_candidates(viewer: Viewer, query: GlobalQuery) -> Search
             continue
         name = host.report.host
         is_holder = query.identifiers and any(holds_version(entry, query.identifiers) for entry in installed)
-        detail = host.owner if viewer.sees_all else ""
+        detail = omit_default_owner(host.owner) if viewer.sees_all else ""
         hit = SearchHit(id=host.key, title=name, link=build_host_page_url(host.owner, name), detail=detail)
         candidates.append((query_words if is_holder else name.casefold(), hit))
     return sorted(candidates, key=lambda candidate: (candidate[1].title, candidate[1].id))

@@ -132,7 +132,7 @@ _COLUMNS: Columns = {
 def list_entries(session: Session, /, words: tuple[str, ...], limit: int, details: bool, **filters: Any) -> int:
     """Search the audit log, newest entry first.
 
-    A token sees only its owner's entries.
+    Only an admin API key sees all entries.
     """
     query = _build_query(session, words, **filters)
     entries: list[JsonObject] = []

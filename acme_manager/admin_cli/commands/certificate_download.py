@@ -26,7 +26,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
-from acme_manager.admin_cli.output import is_terminal, print_json, print_note, print_or_save, read_secret
+from acme_manager.admin_cli.output import can_prompt, is_terminal, print_json, print_note, print_or_save, read_secret
 from acme_manager.admin_cli.overwriting import check_overwrite
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command
@@ -99,6 +99,7 @@ def download_certificate(
         rule = build_download_rule(part, path, lambda: _fetch_public_part(session.client, reference, "leaf"), password)
         write_file(path, content, private=part in _SECRET_PARTS, rule=rule)
         session.print_result({"id": reference.id, "files": [output]}, f"Wrote {output}.")
+        _print_renewal_reminder(session)
     elif session.json:
         print_json({"id": reference.id, part: content.decode()})
     else:
@@ -133,6 +134,15 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
         write_file(path, key if path == key_path else fullchain, private=path == key_path, rule=rule)
     names = list(map(str, part_by_path))
     session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
+    _print_renewal_reminder(session)
+
+
+def _print_renewal_reminder(session: Session) -> None:
+    if can_prompt() and not session.json:  # a scheduled script needs no reminder
+        print_note(
+            "Download new files after each renewal: 'acme-manager certificate show' has the date. To get an alert "
+            "if a device still serves the old copy, run: acme-manager endpoint add HOST:PORT"
+        )
 
 
 def _reject_foreign_key_file(key_path: Path, fullchain: bytes) -> None:

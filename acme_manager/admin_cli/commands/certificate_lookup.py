@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.object_names import format_id, split_owner
 from acme_manager.admin_cli.options import combine_options
-from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.text import format_command, format_count
 
 _MAX_CANDIDATES = 10
 
@@ -115,7 +116,25 @@ def find_certificate(client: ApiClient, certificate: str, owner: str | None, iss
     advice = "Run 'acme-manager certificate list'. For running and failed requests, run 'acme-manager status'."
     if similar:
         advice = "\n  ".join(["Did you mean one of these?", *(match.label for match in similar)])
+    with suppress(CliError):  # the caller may not be allowed to read these lists
+        advice = _explain_absence(client, certificate, owner, issuer) or advice
     raise CertificateNotFound(f"no certificate has the name or primary domain '{certificate}'", advice)
+
+
+def _explain_absence(client: ApiClient, certificate: str, owner: str | None, issuer: str | None) -> str:
+    """Return the next step for a failed request or a deleted certificate; otherwise an empty string."""
+    for alert in client.get_all("/alerts"):
+        ids = [affected["id"] for affected in alert["certificates"]]
+        can_dismiss = any(action["name"] == "dismiss" for action in alert["actions"])
+        if can_dismiss and select_certificate(ids, certificate, owner, issuer):
+            requests = format_count(alert["certificate_count"], "failed request")
+            dismiss = format_command("alert", "dismiss", alert["id"])
+            return f"The request has failed. To remove {requests}, run: {dismiss}"
+    ids = list_readable_ids(client, "/certificates/deleted", {"owner": owner, "q": certificate})
+    deleted = select_certificate(ids, certificate, owner, issuer)
+    if deleted is None:
+        return ""
+    return f"The certificate was deleted. To undo that, run: {format_certificate_command('restore', deleted.id)}"
 
 
 def find_certificate_or_order(

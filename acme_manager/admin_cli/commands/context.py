@@ -29,7 +29,7 @@ _name_argument = click.argument("name", shell_complete=complete_context_name)
 
 def describe_identity(identity: JsonObject) -> str:
     """Return who the server takes the caller for, from the response of `/whoami`."""
-    role: str = identity["role"]
+    role: str = "viewer" if identity["role"] == "auditor" else identity["role"]
     if identity["principal"] == "token":
         role = "an API token" if identity["owner"] == DEFAULT_OWNER else f"the owner '{identity['owner']}'"
     return f"{role} ({identity['name']})" if identity["name"] and identity["name"] != role else role

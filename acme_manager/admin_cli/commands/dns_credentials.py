@@ -194,7 +194,7 @@ def create_credentials(session: Session, /, name: str, no_test: bool, **options:
 def update_credentials(session: Session, /, name: str, clear: str | None, no_test: bool, **options: Any) -> int:
     """Change DNS credentials, and test them. Settings and secrets that you omit stay as they are.
 
-    A change of the provider's address needs the secrets again. A change of the zones or owners needs confirmation if it
+    A change of the provider's address needs the secrets again. A change of the scope needs confirmation if it
     takes the credentials away from a certificate. New secrets and other fields are saved only if they pass the test.
     """
     current = CREDENTIALS.fetch_editable(session, name)

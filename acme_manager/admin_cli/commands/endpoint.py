@@ -265,7 +265,7 @@ def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObjec
     if not matches:
         raise CliError(f"no endpoint matches '{name}'", "Run 'acme-manager endpoint list'.")
     if len(matches) > 1:
-        lines = (f"{endpoint['id']}  {endpoint['owner']}/{endpoint['title']}" for endpoint in matches)
+        lines = (f"{endpoint['id']}  {format_with_owner(endpoint['title'], endpoint['owner'])}" for endpoint in matches)
         raise InvalidInput(f"several endpoints match '{name}'", "\n  ".join(["Use one of these IDs:", *lines]))
     return matches[0]
 

@@ -177,6 +177,8 @@ def add_host(session: Session, /, unattended: bool, **selection: Any) -> None:
     client = session.admin_client
     reference = find_certificate(client, **selection)
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=reference.body).json()
+    for warning in enrollment.get("warnings", ()):  # an older server does not send the field
+        print_note(warning, "yellow")
     print_note(f"Run this command on the host. It works once, until {format_time(enrollment['expires_at'])}:")
     session.print_result(enrollment, enrollment["unattended_command" if unattended else "install_command"])
 

@@ -51,9 +51,7 @@ _setting_options = combine_options(
     click.option("--dns-challenge", metavar="CREDENTIALS", help="Default to DNS-01 with these credentials, or auto."),
     click.option("--http-challenge", type=click.Choice(["builtin", "tls-alpn-01"]), help="Default to this challenge."),
     click.option("--description", metavar="TEXT", help="Shown to users who choose an issuer."),
-    click.option(
-        "--restricted/--no-restricted", default=None, help="Allow only tokens and teams that list the issuer."
-    ),
+    click.option("--restricted/--no-restricted", default=None, help="Require explicit permission to use the issuer."),
     click.option("--preferred-chain", metavar="ROOT", help="A root's common name, if the CA offers several chains."),
     click.option("--default-days", type=_DAYS, metavar="N", help="The default lifetime. 0: the CA decides."),
     click.option("--max-days", type=_DAYS, metavar="N", help="The maximum lifetime. 0: no limit."),

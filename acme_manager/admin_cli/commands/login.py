@@ -62,7 +62,7 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
 
     The server and the secret are saved as the current context, in a file that only you can read. --context names the
     context. A context can have both an admin API key and an API token: log in once with each. The token is then used
-    for requesting certificates without --owner, and for private keys.
+    for private keys, and by default for requesting certificates.
     """
     store = ContextStore()
     context = _apply_tls_options(_select_context_for_login(store, url, session.context_name), tls_options)

@@ -53,7 +53,7 @@ _selection_options = combine_options(
 )
 
 
-@command("renew", examples="acme-manager operation renew --name '*.shop.example.com' --owner shop")
+@command("renew", examples="acme-manager operation renew --name '*.shop.example.com'")
 @_selection_options
 @no_wait_option
 @click.pass_obj
@@ -66,7 +66,7 @@ def renew(session: Session, /, **options: Any) -> int:
     "replace",
     examples="""
     # Many keys have leaked
-    acme-manager operation replace --owner shop --revoke --reason keyCompromise
+    acme-manager operation replace --name '*.shop.example.com' --revoke --reason keyCompromise
     # A CA has announced a mass revocation
     acme-manager operation replace --ari
     acme-manager operation replace --key-type rsa2048 --new-key-type ec256 --days 7
@@ -122,7 +122,7 @@ def transfer(session: Session, /, **options: Any) -> int:
     return _apply_change(session, "transfer", "Transfer {}? The current owners lose access.", options)
 
 
-@command("label", examples="acme-manager operation label --owner shop --add env=prod --remove stage")
+@command("label", examples="acme-manager operation label --all --add env=prod --remove stage")
 @list_option("--add", metavar="KEY=VALUE", help="Set this label.")
 @list_option("--remove", metavar="KEY", help="Remove this label.")
 @_selection_options

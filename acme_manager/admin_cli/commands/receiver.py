@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+from contextlib import suppress
+from secrets import token_bytes
 from typing import Any
 
 import click
@@ -17,7 +20,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM
+from acme_manager.admin_cli.files import STANDARD_STREAM, EmptySecret, read_secret_file
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
 from acme_manager.admin_cli.output import (
     Colored,
@@ -40,16 +43,11 @@ _URL_PROMPTS = {
     "webhook": "Webhook URL",
     "apprise": "Apprise URL",
 }
-_CREATE_SIGNING_SECRET = 'echo "whsec_$(openssl rand -base64 32)"'  # noqa: S105 a command, not a secret
-_SIGNING_SECRET_PROMPT = f"Signing secret (create one with: {_CREATE_SIGNING_SECRET})"
-_SIGNING_SECRET_ADVICE = (
-    f"Create one with: {_CREATE_SIGNING_SECRET} > signing-secret.txt\n"
-    "Then repeat the command with --signing-secret-file signing-secret.txt."
-)
+_SIGNING_KEY_BYTES = 32
 
 group = Group(
     "receiver",
-    help="""Send alerts to Slack, Teams, email, PagerDuty or a webhook (notifications).
+    help="""Send alerts to Slack, Microsoft Teams, email, PagerDuty or a webhook (notifications).
 
     These commands need an admin API key. Receivers in the server's config.yml can only be listed and tested.
     """,
@@ -63,7 +61,7 @@ _name_argument = click.argument("name")
 _FILE = click.Path(readable=False)
 _setting_options = combine_options(
     click.option("--url-file", type=_FILE, metavar="FILE", help="Read the URL, which is a secret, from this file."),
-    click.option("--signing-secret-file", type=_FILE, metavar="FILE", help="For a webhook: whsec_ and a base64 key."),
+    click.option("--signing-secret-file", type=_FILE, metavar="FILE", help="Your own webhook secret: whsec_BASE64."),
     click.option("--min-severity", type=click.Choice(["warning", "critical"]), help="The default is warning."),
     list_option("--owner", "owners", metavar="PATTERN", help="Send only alerts about these owners."),
     click.option("--quiet-hours", multiple=True, metavar="TIMES", help="Times without messages: '22:00-07:00'."),
@@ -132,9 +130,8 @@ def _print_receiver(receiver: JsonObject) -> None:
     examples="""
     acme-manager receiver create ops --type slack
     acme-manager receiver create on-call --type pagerduty --min-severity critical --url-file pagerduty.txt
-    # A webhook also needs a secret, with which the server signs each request
-    echo "whsec_$(openssl rand -base64 32)" > signing-secret.txt
-    acme-manager receiver create hook --type webhook --signing-secret-file signing-secret.txt
+    # Prints the secret with which the server signs each request
+    acme-manager receiver create hook --type webhook
     """,
 )
 @_name_argument
@@ -151,9 +148,16 @@ def create_receiver(session: Session, /, name: str, **options: Any) -> None:
     if client.exists(path):
         update = format_command("receiver", "update", name)
         raise CliError(f"the receiver '{name}' already exists", f"To change it, run: {update}")
-    receiver = client.put(path, {**_select_settings(options), **_read_secrets(options["type"], options)})
+    body = {**_select_settings(options), **_read_secrets(options["type"], options)}
     test = format_command("receiver", "test", name)
-    session.print_result(receiver, f"Created the receiver '{name}'. To send a test notification, run: {test}")
+    message = f"Created the receiver '{name}'. To send a test notification, run: {test}"
+    generated = {}
+    if options["type"] == "webhook" and "signing_secret" not in body:
+        secret = "whsec_" + base64.b64encode(token_bytes(_SIGNING_KEY_BYTES)).decode()
+        generated["signing_secret"] = secret
+        message += f"\nYour service can verify requests with this signing secret, which is shown only now: {secret}"
+    receiver = client.put(path, {**body, **generated})
+    session.print_result({**receiver, **generated}, message)
 
 
 @group.command(
@@ -193,14 +197,12 @@ def _select_settings(fields: dict[str, Any]) -> JsonObject:
 
 
 def _read_secrets(receiver_type: str, options: dict[str, Any]) -> JsonObject:
-    if receiver_type == "webhook" and not options["signing_secret_file"] and not can_prompt():
-        is_url_piped = options["url_file"] in {None, STANDARD_STREAM}
-        if is_url_piped:  # standard input can't also hold the signing secret
-            raise InvalidInput("a webhook needs a signing secret", _SIGNING_SECRET_ADVICE)
     secrets = {"url": read_secret(_URL_PROMPTS[receiver_type], options["url_file"], "--url-file")}
-    if receiver_type == "webhook" or options["signing_secret_file"]:
-        file_name = options["signing_secret_file"]
-        secrets["signing_secret"] = read_secret(_SIGNING_SECRET_PROMPT, file_name, "--signing-secret-file")
+    if options["signing_secret_file"] is not None:
+        secrets["signing_secret"] = read_secret_file(options["signing_secret_file"])
+    elif receiver_type == "webhook" and options["url_file"] not in {None, STANDARD_STREAM} and not can_prompt():
+        with suppress(EmptySecret):  # a script can pipe the signing secret
+            secrets["signing_secret"] = read_secret_file(STANDARD_STREAM)
     return secrets
 
 

@@ -66,7 +66,7 @@ def search(session: Session, /, words: tuple[str, ...], limit: int) -> int:
     """Find a certificate by name, serial number or fingerprint.
 
     Finds current, earlier, deleted and discovered certificates, wildcards that cover a name, and also hosts, tokens,
-    owners and issuers. The exit code is 4 if a part could not be searched.
+    issuers and more. The exit code is 4 if a part could not be searched.
     """
     response = session.client.get("/search", {"q": " ".join(words), "per_kind": limit})
     session.print_details(response, _print_results)

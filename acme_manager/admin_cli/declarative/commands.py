@@ -13,6 +13,7 @@ import click
 from acme_manager.admin_cli.command import command, yes_option
 from acme_manager.admin_cli.errors import CliError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.options import Function, combine_options
 from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
 from acme_manager.admin_cli.overwriting import OverwriteRule
@@ -133,7 +134,8 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
     for certificate in existing[CERTIFICATE.section].described:
         if certificate.record.get("moved_to"):
             print_note(
-                f"Warning: {certificate.name} was moved, and is renewed by '{certificate.record['moved_to']}'. "
+                f"Warning: {format_id(certificate.name)} was moved, and is renewed by "
+                f"'{certificate.record['moved_to']}'. "
                 f"The export has the original issuer '{certificate.settings['issuer']}'.",
                 "yellow",
             )
@@ -163,10 +165,10 @@ def _format_export_header(owners: Sequence[str]) -> str:
     for owner in owners:
         arguments += ["--owner", owner]
     apply_command = escape_control_characters(shlex.join(arguments))
-    return f"# Teams, tokens and certificates of ACME Manager. Apply changes with: {apply_command}\n"
+    return f"# Resources of ACME Manager. Apply changes with: {apply_command}\n"
 
 
-@command("validate", examples="acme-manager validate -f teams")
+@command("validate", examples="acme-manager validate -f resources")
 @_file_option
 @click.pass_obj
 def validate(session: Session, file_names: Sequence[str]) -> None:
@@ -199,7 +201,7 @@ def validate(session: Session, file_names: Sequence[str]) -> None:
     acme-manager diff -f acme.yml
 
     # Also count resources that exist only on the server as a difference
-    acme-manager diff -f teams --prune
+    acme-manager diff -f resources --prune
 
     # Save the plan for one team's file
     acme-manager diff -f teams/web.yml --owner web --prune --out plan.json

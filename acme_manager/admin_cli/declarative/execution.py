@@ -19,6 +19,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, Ex
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count
+from acme_manager.object_ids import strip_default_owner
 
 Status = Literal["applied", "failed", "pending", "skipped"]
 
@@ -92,7 +93,9 @@ class PlanExecutor:
                 outcome = self._try_change(client, self._deletions.pop((change.kind.noun, name)))
                 if outcome.status != "applied":
                     self._record(outcome)
-                    outcome = Outcome(change, "skipped", f"the quota is full, because {name} was not deleted")
+                    outcome = Outcome(
+                        change, "skipped", f"the quota is full, because {strip_default_owner(name)} was not deleted"
+                    )
                     break
                 deleted.append(outcome)
             else:
@@ -197,7 +200,10 @@ def _undo_deletion(client: ApiClient, deletion: Change) -> Outcome:
             reference = CertificateRef.from_json(dict(deletion.settings))
             client.request("POST", "/certificate/restore", query={"owner": reference.owner}, body=reference.body)
     except CliError as error:
-        print_note(f"Warning: {deletion.name} was deleted, and can't be restored: {error.message}", "yellow")
+        print_note(
+            f"Warning: {strip_default_owner(deletion.name)} was deleted, and can't be restored: {error.message}",
+            "yellow",
+        )
         return Outcome(deletion, "applied")
     return Outcome(deletion, "skipped", "it was restored, because its replacement was not applied")
 

@@ -13,6 +13,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts, fetch_impacts_after_deletions
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_count
+from acme_manager.object_ids import strip_default_owner
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _NARROWING_KEYS = {
@@ -79,7 +80,8 @@ def reject_disruptive_changes(changes: Sequence[Change]) -> None:
     lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]
     for change in disruptive:
         summary = change.impact["summary"] if change.impact else "The server can't tell whether it is in use."
-        lines.append(f"  - {change.action} {change.kind.noun} {change.old_name or change.name}: {summary}")
+        name = strip_default_owner(change.old_name or change.name)
+        lines.append(f"  - {change.action} {change.kind.noun} {name}: {summary}")
     raise CliError(
         "\n".join(lines),
         "Correct the files, or move the hosts and clients to other resources first. To apply these changes anyway, "

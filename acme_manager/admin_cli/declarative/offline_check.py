@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from acme_manager.admin_cli.declarative.mistakes import Mistake
 from acme_manager.admin_cli.declarative.model import Field
 from acme_manager.admin_cli.declarative.parser import Declaration
+from acme_manager.object_ids import strip_default_owner
 
 
 def find_offline_mistakes(declarations: Sequence[Declaration]) -> Iterator[Mistake]:
@@ -23,7 +24,9 @@ def find_offline_mistakes(declarations: Sequence[Declaration]) -> Iterator[Mista
         identity = (kind.noun, name, settings.get("server_name"), settings.get("agent"))  # the last two of an endpoint
         first = first_by_identity.setdefault(identity, declaration)
         if first is not declaration:
-            yield declaration.describe_mistake("", f"the {kind.noun} {name} is declared twice, first at {first.place}")
+            yield declaration.describe_mistake(
+                "", f"the {kind.noun} {strip_default_owner(name)} is declared twice, first at {first.place}"
+            )
 
 
 def _matches_schema(field: Field, value: object) -> bool:

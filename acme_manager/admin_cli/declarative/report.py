@@ -14,6 +14,7 @@ from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.output import Color, print_json, print_line, print_note
 from acme_manager.admin_cli.text import escape_control_characters, format_count, format_value
+from acme_manager.object_ids import strip_default_owner
 
 _SYMBOL_BY_ACTION = {"create": "+", "rename": ">", "update": "~", "replace": "!", "delete": "-"}
 _COLOR_BY_ACTION: dict[str, Color] = {
@@ -48,7 +49,10 @@ def print_plan(plan: Plan, print_text: Callable[[str, Color | None], None] = pri
     summary = ", ".join(f"{count} to {action}" for action, count in sorted(counts.items(), key=_order_by_action))
     print_text(f"\nPlan: {summary}." if plan.changes else "No changes.", None)
     if plan.undeclared:
-        names = [f"{kind.noun} {format_value(name)}" for kind, name in plan.undeclared[:_MAX_LISTED_UNDECLARED]]
+        names = [
+            f"{kind.noun} {format_value(strip_default_owner(name))}"
+            for kind, name in plan.undeclared[:_MAX_LISTED_UNDECLARED]
+        ]
         if len(plan.undeclared) > len(names):
             names.append(f"and {len(plan.undeclared) - len(names)} more")
         print_note(f"Not declared, and left on the server: {', '.join(names)}.")
@@ -59,7 +63,7 @@ def _order_by_action(action_and_count: tuple[str, int]) -> int:
 
 
 def _describe(change: Change) -> str:
-    names = f"{change.old_name} to {change.name}" if change.old_name else change.name
+    names = " to ".join(strip_default_owner(name) for name in (change.old_name, change.name) if name)
     return f"{change.kind.noun} {escape_control_characters(names)}"
 
 

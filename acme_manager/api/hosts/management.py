@@ -16,6 +16,7 @@ from acme_manager.actions.hosts.enrollment import (
     cancel_install_command,
     create_enrollment,
     list_host_setup_statuses,
+    list_install_command_warnings,
     list_open_install_commands,
 )
 from acme_manager.actions.hosts.management import (
@@ -150,7 +151,8 @@ class AgentUpgradeResponse(msgspec.Struct, frozen=True, kw_only=True):
 class EnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An enrollment token, and the commands that contain it. The token works once, until `expires_at`.
 
-    `unattended_command` is for automation: it asks no questions, and waits for the network.
+    `unattended_command` is for automation: it asks no questions, and waits for the network. `warnings` say why the
+    commands may not work on a host.
     """
 
     id: str
@@ -159,6 +161,7 @@ class EnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     install_command: str
     unattended_command: str
     expires_at: str
+    warnings: list[str]
 
 
 class EnrollmentProgressQuery(CertificateLookupQuery, frozen=True, kw_only=True):
@@ -326,6 +329,7 @@ async def create_enrollment_token() -> Response:
         install_command=enrollment.command,
         unattended_command=make_command_unattended(enrollment.command),
         expires_at=format_rfc3339(enrollment.expires),
+        warnings=list_install_command_warnings(),
     )
     return json_response(body, 201)
 

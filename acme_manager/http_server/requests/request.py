@@ -22,6 +22,7 @@ from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.errors import ApprovalPending, NodeBusy, NotAuthenticated, Unavailable
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.activity.fetches import MANUAL_DOWNLOAD_PROGRAM
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.audit.subjects import AuditSubjects
 from acme_manager.services.wiring import Services
@@ -295,6 +296,10 @@ def describe_client_address() -> str:
 def record_certificate_fetch(certificate_id: CertificateId, by: str) -> None:
     """Record that the sender of the current request has fetched a certificate."""
     user_agent = current_request().headers.get("User-Agent", "")
+    # The header alone doesn't identify a browser: PowerShell scripts also claim to be Mozilla.
+    is_web_ui = current_request().path.startswith("/ui/") and user_agent.startswith("Mozilla/")
+    if is_web_ui or user_agent.endswith(" (interactive)"):
+        user_agent = MANUAL_DOWNLOAD_PROGRAM
     current_services().activity.fetches.record_fetch(
         certificate_id, by=by, address=describe_client_address(), user_agent=user_agent
     )

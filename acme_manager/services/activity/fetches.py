@@ -55,6 +55,7 @@ _FLUSH_INTERVAL_SECONDS = 4.0
 _BATCH_INTERVAL_SECONDS = 10.0  # gives the leader time to see a node's previous batch
 
 KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its download
+MANUAL_DOWNLOAD_PROGRAM = "manual-download"  # recorded instead of the browser or the interactive CLI
 
 
 class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -77,6 +78,11 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     def when(self) -> datetime:
         """The time, in UTC."""
         return from_unix_milliseconds(self.at)
+
+    @property
+    def is_manual(self) -> bool:
+        """Whether a person has downloaded a copy, which later versions don't replace automatically."""
+        return self.program == MANUAL_DOWNLOAD_PROGRAM
 
     @property
     def caller(self) -> tuple[str, str, str]:

@@ -9,6 +9,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Subject
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
 
@@ -20,7 +21,7 @@ async def find_lost_names(state: NodeState) -> Iterable[Problem]:
             key=f"lost names {certificate.key}",
             code="lost names",
             subject=Subject(ref=certificate.ref, resource=certificate),
-            names=(certificate.key,),
+            names=(shorten_id(certificate.key),),
             reason=f"The removed names include {format_truncated_name_list(loss.names)}",
             since=loss.at,
             fix=Fix(build_certificate_page_url(certificate.id)),

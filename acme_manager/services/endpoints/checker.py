@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from itertools import chain, islice, zip_longest
 
 import trio
@@ -17,7 +18,7 @@ from acme_manager.services.endpoints.budget import CheckBudget
 from acme_manager.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.services.endpoints.recorder import EndpointCheckRecorder
 from acme_manager.services.endpoints.registry import EndpointRegistry
-from acme_manager.services.endpoints.validation import get_server_address_policy
+from acme_manager.services.endpoints.validation import build_address_refusal, get_server_address_policy
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
@@ -25,6 +26,7 @@ from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, map_
 _MAX_CHECKS_PER_RUN = 8 * MAX_CONCURRENT_PROBES
 # All endpoints can be due at once after a restart. This pace leaves most of the CPU time to orders and pages.
 _CHECK_SPACING_SECONDS = 0.1
+_NAME_LOOKUP_TIMEOUT_SECONDS = 2.0
 
 
 class EndpointChecker:
@@ -51,6 +53,25 @@ class EndpointChecker:
     def address_policy(self) -> AddressPolicy:
         """The addresses that the server may check under the current configuration."""
         return get_server_address_policy(self._deps.context)
+
+    async def require_allowed_name(self, endpoints: Sequence[MonitoredEndpoint]) -> None:
+        """Raise InvalidRequest if all of these endpoints are new, and resolve only to addresses that checks skip.
+
+        A name without a prompt answer is accepted, because each check applies the policy too. Raises RateLimited.
+        """
+        refusals = []
+        with trio.move_on_after(_NAME_LOOKUP_TIMEOUT_SECONDS), suppress(OSError, ValueError):
+            for endpoint in endpoints:
+                if endpoint.agent or self._registry.endpoints.get(endpoint.key) is not None:
+                    return
+                addresses = await self._prober.resolve(endpoint.host)
+                refusal = build_address_refusal(endpoint.host, addresses, self.address_policy)
+                if refusal is None:
+                    return
+                refusals.append(refusal)
+        if len(refusals) == len(endpoints):
+            self._budget.charge(endpoints[0].owner, len(endpoints))  # a refusal says as much about a name as a check
+            raise refusals[0]
 
     async def check_due_endpoints(self) -> dict[str, int]:
         """Check a batch of the server's due endpoints, and mark overdue endpoints, including those of agents."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
+from collections.abc import Collection
+from ipaddress import ip_address, ip_network
+
+from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType, collect_certificate_names, parse_identifier
-from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy
+from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy, IpAddress
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.verification import is_name_covered
@@ -69,9 +72,34 @@ def require_allowed_address(endpoint: MonitoredEndpoint, policy: AddressPolicy) 
     """Raise InvalidRequest for an IP address that the server's checks would skip. Each check applies the policy too."""
     if endpoint.agent or not is_ip_address(endpoint.host):
         return
-    refusal = policy.explain_refusal(ip_address(endpoint.host))
-    if refusal:
-        raise InvalidRequest(f"the server can't check {endpoint.host}, because {refusal}", "address")
+    error = build_address_refusal(endpoint.host, [ip_address(endpoint.host)], policy)
+    if error:
+        raise error
+
+
+def build_address_refusal(host: str, addresses: Collection[IpAddress], policy: AddressPolicy) -> InvalidRequest | None:
+    """Return an error with instructions if the server's checks would skip all addresses of a host."""
+    if policy is not LOOPBACK_ONLY:
+        policy = replace(policy, advice=_describe_how_to_allow(host, has_networks=bool(policy.networks)))
+    refusals = [policy.explain_refusal(address) for address in sorted(addresses, key=str)]
+    if not refusals or not all(refusals):
+        return None
+    return InvalidRequest(f"the server can't check {host}, because {refusals[0]}", "address")
+
+
+def _describe_how_to_allow(host: str, *, has_networks: bool) -> str:
+    """Return the change to config.yml. The text reveals neither a name's addresses nor the allowed networks."""
+    entry = f'"{ip_network(host)}"' if is_ip_address(host) else '"ADDRESS"'
+    if has_networks:
+        edit = f"add `{entry}` to the list `endpoint_networks`"
+    else:
+        edit = f"add the indented line `endpoint_networks: [{entry}]`"
+    lookup = "" if is_ip_address(host) else f", with each ADDRESS that `getent ahosts {host}` prints there"
+    return (
+        f"{edit} below `common:` in the server's config.yml{lookup}. Then run `sudo systemctl reload acme-manager` or "
+        "wait 30 seconds, and add the endpoint again. Alternatively, have the agent on one of your hosts check the "
+        "endpoint"
+    )
 
 
 def require_covered_name(endpoint: MonitoredEndpoint, certificate: Certificate) -> None:

@@ -128,7 +128,10 @@ class ImpactAnalyzer:
         if not verdict.lost_names:
             effect = "Its peers may reject the new certificate."
         now = self.deps.clock.now()
-        return [holder.to_dependent(effect, now) for holder in holders]
+        return [
+            holder.to_dependent(effect, holder.get_earliest_expiry(now) if holder.is_manual_copy else now)
+            for holder in holders
+        ]
 
     async def list_holders_of_names(self, certificate: Certificate, names: Collection[str]) -> list[Holder]:
         """Return the holders that may need any of these names: all but the endpoints for the other names."""

@@ -55,6 +55,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     - `installs_new_versions`: it is online, and gets a new version without anybody's help.
     - `follows_rename`: its agent finds the certificate under another name, and its token keeps the access.
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
+    - `is_manual_copy`: a person has downloaded the files, so a new version changes nothing before their expiry.
     """
 
     kind: DependentKind
@@ -68,6 +69,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     installs_new_versions: bool = False
     follows_rename: bool = False
     orders_again: bool = False
+    is_manual_copy: bool = False
 
     def get_earliest_expiry(self, now: datetime) -> datetime:
         """Return when the first of its versions expires. An unknown expiry can be at any time, so it counts as now."""
@@ -264,6 +266,7 @@ def _build_api_client_holder(fetch: CertificateFetch, certificate: Certificate) 
         name=f"{fetch.program or fetch.by} at {fetch.address}" if fetch.address else fetch.program or fetch.by,
         certificate=certificate,
         last_seen=fetch.when,
+        is_manual_copy=fetch.is_manual,
         token_ids=[fetch.by.removeprefix("token ")],
         versions={serial: _map_serials_to_expiry(certificate).get(serial)},
     )

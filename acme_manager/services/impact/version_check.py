@@ -162,7 +162,9 @@ class VersionChecker:
         needs_all_names_by_relation = {
             Relation.HOST_HAS_CERTIFICATE: bool(hosts),
             Relation.ACME_CLIENT_HAS_CERTIFICATE: bool(certificate.acme_account),
-            Relation.API_CLIENT_HAS_CERTIFICATE: bool(self.fetches.latest_fetches(certificate.id)),
+            Relation.API_CLIENT_HAS_CERTIFICATE: any(
+                not fetch.is_manual for fetch in self.fetches.latest_fetches(certificate.id)
+            ),
             Relation.ENDPOINT_SERVES_CERTIFICATE: False,
         }
         # Whether the CA adds the same names again shows only in an issued candidate.

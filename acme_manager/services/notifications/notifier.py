@@ -63,6 +63,11 @@ class NotificationAttempt(msgspec.Struct, frozen=True):
     warning: str = ""
     reached_all: bool = True
 
+    @property
+    def failure(self) -> str:
+        """Why some or all recipients did not get the message; empty if all did."""
+        return self.error if self.reached_all else self.warning
+
 
 class Notifier:
     """Sends notifications. Caches receiver addresses, so that storage failures can be reported too."""
@@ -108,8 +113,27 @@ class Notifier:
 
     def forget_receiver(self, name: str) -> None:
         """Drop the cached address and the last result of a receiver that was changed or deleted."""
-        self.last.pop(name, None)
+        previous = self.last.pop(name, None)
         self._address_cache.pop(name, None)
+        if previous and previous.failure:
+            self._withdraw_failure(name)
+
+    def _find_failures(self) -> dict[str, str]:
+        """Return the last errors by receiver. A removed receiver doesn't count: it gets no further attempt."""
+        attempts = {receiver.name: self.last.get(receiver.name) for receiver in self.receivers}
+        return {name: attempt.failure for name, attempt in attempts.items() if attempt and attempt.failure}
+
+    def _withdraw_failure(self, name: str) -> None:
+        """Make the alert, which quotes this module's last error, name only the receivers that still fail."""
+        _log.info("the receiver's last failure no longer applies", receiver=name, resolved=True)
+        failures = self._find_failures()
+        if failures:
+            _log.error(
+                "notifications still can't be delivered to other receivers; see the Notifications page",
+                receiver=format_truncated_name_list(failures),
+                error=format_truncated_name_list(dict.fromkeys(failures.values())),
+                runbook="messages",
+            )
 
     @property
     def receivers(self) -> Sequence[NotificationReceiver]:
@@ -210,14 +234,14 @@ class Notifier:
                 reason=_CLEARTEXT_PASSWORD_WARNING,
             )
             warning = "; ".join(filter(None, (warning, _CLEARTEXT_PASSWORD_WARNING)))
+        previous = self.last.get(name)
         self.last[name] = NotificationAttempt(
             self.clock.now(), message.title, warning=warning, reached_all=not report.failed
         )
         self.sent.labels(name).inc()
-        # Only current receivers count: a removed receiver may never have got its last message.
-        last_attempts = (self.last.get(current.name) for current in self.receivers)
-        any_failed = any(attempt and (attempt.error or not attempt.reached_all) for attempt in last_attempts)
-        _log.info("notification sent", **log_fields, resolved=not any_failed)
+        if previous and previous.failure and not report.failed:
+            self._withdraw_failure(name)
+        _log.info("notification sent", **log_fields, resolved=not self._find_failures())
         return NotificationSendResult(
             reached=True,
             missed_targets={target: failure.unsure for target, failure in report.failed.items() if not failure.refused},

@@ -23,7 +23,7 @@ from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.storage import keys
 
 MAX_DELAY_SECONDS = 7 * 86400
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+RECEIVER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._\-]{0,62}")  # browsers need the escaped hyphen
 _MAX_LIST_ENTRIES = 50
 _MAX_ENTRY_CHARACTERS = 200
 _SIGNING_KEY_BYTES = range(16, 65)
@@ -42,7 +42,7 @@ class StoredReceiver(NotificationReceiver):
 def list_receiver_name_errors(name: str) -> ValidationErrorCollector:
     """Return the validation errors of a receiver's name."""
     errors = ValidationErrorCollector()
-    if not _NAME.fullmatch(name):
+    if not RECEIVER_NAME.fullmatch(name):
         errors.add_error(
             "name",
             "invalid 'name' parameter: use 1 to 63 letters, digits, '.', '_' and '-', and start with a letter or digit",

@@ -365,7 +365,7 @@ class PreflightChecker:
                 PreflightResult(
                     check="certificate",
                     ok=True,
-                    detail="this is a new certificate: request it with POST /api/v1/certificate",
+                    detail="this is a new certificate",
                 )
             ]
         if not request.caller.read_access.covers(existing):
@@ -375,7 +375,7 @@ class PreflightChecker:
             check="certificate",
             ok=True,
             detail=detail,
-            remedy="update the certificate with PUT /api/v1/certificate; POST returns 409",
+            remedy="update the existing certificate, or give the new certificate its own name",
         )
         tokens = CooperativeIterator(self.deps.state.token_index.list_tokens_of_owner(existing.owner))
         readers = [token async for token in tokens if Scope.READ in token.scope and token.read_access.covers(existing)]

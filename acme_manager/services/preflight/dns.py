@@ -134,8 +134,8 @@ _REMEDY_BY_PROBE_RESULT = {
         "(see HTTP-01 in the manual)"
     ),
     None: (
-        "test from outside your network: http://NAME/.well-known/acme-challenge/x must answer \"challenge id 'x' not "
-        'found"'
+        "test each name from outside your network. For example, http://{host}/.well-known/acme-challenge/x must "
+        "answer \"challenge id 'x' not found\""
     ),
 }
 _PRIVATE_NETWORKS = tuple(
@@ -206,7 +206,9 @@ async def check_challenge_addresses(
         if probe_http01 is None:
             return PreflightResult(check=method, ok=True, detail=detail)
         ok, outcome = await probe_http01(name, addresses)
-        return PreflightResult(check=method, ok=ok, detail=f"{detail}; {outcome}", remedy=_REMEDY_BY_PROBE_RESULT[ok])
+        example = next(iter(identifiers)).value  # the same for all names, so that equal results are merged
+        remedy = _REMEDY_BY_PROBE_RESULT[ok].format(host=f"[{example}]" if ":" in example else example)
+        return PreflightResult(check=method, ok=ok, detail=f"{detail}; {outcome}", remedy=remedy)
 
     return merge_results_by_name(
         await map_concurrently(check_addresses_of_name, list(identifiers), max_concurrency=_MAX_CONCURRENT_LOOKUPS)

@@ -27,6 +27,7 @@ from acme_manager.actions.hosts.enrollment import (
     cancel_install_command,
     create_enrollment,
     list_host_setup_statuses,
+    list_install_command_warnings,
     list_open_install_commands,
 )
 from acme_manager.actions.hosts.management import (
@@ -35,7 +36,6 @@ from acme_manager.actions.hosts.management import (
     find_enrolled_machines,
     request_redeployment,
 )
-from acme_manager.build import format_install_command
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
@@ -313,7 +313,6 @@ async def _render_add_host_page(
         )
         key_on_host_count = services.access.host_enrollment.count_with_key_on_host(viewer.read_access)
     options = ((choice.key, _describe_certificate_choice(choice)) for choice in installable)
-    has_packages = bool(services.agent_packages.find_newest_files())
     return await render_page(
         "hosts/add.html",
         viewer,
@@ -324,7 +323,7 @@ async def _render_add_host_page(
         unattended_command=make_command_unattended(command),
         key_file_pattern=key_file_pattern,
         expires=expires,
-        missing_packages_advice="" if has_packages else format_install_command("agent"),
+        install_warnings=list_install_command_warnings(),
         endpoint=current_server_endpoint(),
         key_on_host_count=key_on_host_count,
         enrollment_id=enrollment_id,

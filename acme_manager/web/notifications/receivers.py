@@ -21,7 +21,7 @@ from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.notifications.notifier import NotificationAttempt
-from acme_manager.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.services.notifications.stored_receiver import RECEIVER_NAME, StoredReceiver
 from acme_manager.web.access.viewer import require_admin_or_auditor
 from acme_manager.web.notifications.receiver_form import (
     TYPE_LABELS,
@@ -103,6 +103,7 @@ async def show_receiver_form(viewer: Viewer, form: Form, error: BaseException | 
         receiver_type=receiver_type,
         type_labels=TYPE_LABELS,
         form=form,
+        name_pattern=RECEIVER_NAME.pattern,
         delay_options=list_delay_options(form["delay_seconds"]),
         time_zones=list_time_zones(),
         owners=sorted(current_services().access.owners.list_owners()),

@@ -294,7 +294,6 @@ async def test_receivers_take_their_secrets_from_standard_input():
     url = "https://hooks.slack.com/services/T0AAAAAAA/B0BBBBBBB/cccccccccccccccccccccccc"
     async with open_cli() as cli:
         assert "--url-file" in await cli.text("receiver create ops --type slack", expect=2)
-        assert "openssl rand" in await cli.text("receiver create hook --type webhook", stdin=url, expect=2)
         output = await cli.text("receiver create ops --type slack --owner shop --quiet-hours sat,sun", stdin=url)
         receiver = await cli.json("receiver update ops --min-severity critical --clear owners")
         assert (receiver["type"], receiver["owners"], receiver["quiet_hours"]) == ("slack", [], ["sat,sun"])

@@ -63,3 +63,20 @@ async def test_receiver_is_added_tested_edited_and_deleted_without_revealing_its
         visible = repr((bodies, log, audit, api.world.base.ring.items("")))
         assert "hidden" not in visible
         assert SECRET.removeprefix("whsec_") not in visible
+
+
+async def test_failures_are_audited_and_reported_only_for_receivers_that_still_fail() -> None:
+    async with mailbox() as box, open_api() as api, audited(api):
+        box.refused = "Test"
+        for name in ("broken", "repaired"):
+            body = {"type": "webhook", "url": box.hook, "signing_secret": SECRET}
+            await api.client.put(f"{RECEIVERS}/{name}", headers=ADMIN, json=body)
+            await api.client.post(f"{RECEIVERS}/{name}/test", headers=ADMIN)
+        assert "status 413" in repr(await entries(api))
+
+        box.refused = "Another title"
+        with capture_logs() as log:
+            await api.client.post(f"{RECEIVERS}/repaired/test", headers=ADMIN)
+            await api.client.delete(f"{RECEIVERS}/broken", headers=ADMIN)
+        changes = [(line["log_level"], line["receiver"]) for line in log if line.get("resolved") or "runbook" in line]
+        assert changes == [("info", "repaired"), ("error", "broken"), ("info", "broken")]

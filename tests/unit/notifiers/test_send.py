@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import httpx
 import pytest
 from markdown_it import MarkdownIt
 
 from acme_manager.notifiers.apprise_program import escape_markdown, neutralize_mentions_and_links
-from acme_manager.notifiers.send import NotificationFailed, compute_webhook_signature, mask_url_secrets
+from acme_manager.notifiers.send import (
+    NotificationFailed,
+    _describe_webhook_error,
+    compute_webhook_signature,
+    mask_url_secrets,
+)
 
 
 @pytest.mark.parametrize(
@@ -82,3 +88,7 @@ def test_addresses_stay_as_they_are() -> None:
         "Details: https://acme.example.com/ui/certificate?owner=a_b&name=*.example.com, ask joe@example.com, 1 < 2"
     )
     assert escape_markdown(neutralize_mentions_and_links(message)) == message
+
+
+def test_closed_connection_is_described_in_words() -> None:
+    assert "closed the connection" in _describe_webhook_error(httpx.RemoteProtocolError("Server disconnected"))

@@ -492,3 +492,20 @@ async def test_expiry_between_two_checks_is_in_the_past_tense() -> None:
             await monitor.run_checks(minutes=minutes)
             (alert,) = await monitor.list_notified_alerts()
             assert text in alert.detail
+
+
+async def test_names_and_addresses_outside_the_allowed_networks_are_refused_with_instructions() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add()
+        monitor.network.servers = {"127.0.1.1": issue_chain()}
+        by_name = str(await monitor.add("nas.example.test", status=400))
+        by_address = str(await monitor.add("127.0.1.1", status=400))
+        assert '"127.0.1.1/32"' in by_address
+        assert "127.0.1.1" not in by_name
+        assert all("systemctl reload acme-manager" in refusal for refusal in (by_name, by_address))
+        assert not monitor.network.connections
+
+        await monitor.add(allow_untrusted=True, status=200)
+        await monitor.add("nas.example.test", agent="gateway")
+        monitor.network.servers["127.0.0.1"] = issue_chain()
+        await monitor.add("nas.example.test")

@@ -30,6 +30,7 @@ from acme_manager.errors import ConfigInvalid, DnsFailed, IssuerUnavailable, Val
 from acme_manager.ports.issuance import IssuanceStep, IssuerMetadata
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.preflight.check import PreflightChecker, SkippedChallengeMonitor
+from acme_manager.services.preflight.dns import check_challenge_addresses
 from tests.fakes.ca import MemoryCa
 from tests.fakes.csr import for_clients
 from tests.fakes.dns import MemoryLookup, memory_dns
@@ -300,6 +301,15 @@ async def test_http_01_shows_the_addresses_that_the_ca_will_contact(preflight_se
     ]
 
 
+async def test_advice_for_an_inconclusive_probe_has_a_real_url(preflight_setup: PreflightSetup) -> None:
+    async def probe(*_arguments: object) -> tuple[None, str]:
+        return None, "no answer"
+
+    names = [parse_identifier("example.com", "domain")]
+    (result,) = await check_challenge_addresses(preflight_setup.lookup, names, "http-01", None, probe)
+    assert "http://example.com/.well-known/" in result.remedy
+
+
 async def test_missing_address_is_reported_at_the_cname_target(preflight_setup: PreflightSetup) -> None:
     preflight_setup.lookup.records_of["alias.test CNAME"] = ["gone.test"]
     assert "record for gone.test with" in (await preflight_setup.only("http-01", domain="alias.test")).remedy
@@ -400,11 +410,11 @@ def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
 
 
 async def test_existing_certificate_makes_the_request_an_update(preflight_setup: PreflightSetup) -> None:
-    assert "request it with POST" in (await preflight_setup.only("certificate")).detail
+    assert (await preflight_setup.only("certificate")).detail == "this is a new certificate"
     await preflight_setup.world.certificates.request(ALICE, certificate_params())
     result = await preflight_setup.only("certificate")
     assert result.ok is True
-    assert "PUT" in result.remedy
+    assert "update the existing certificate" in result.remedy
 
 
 async def test_running_operation_fails_the_check_only_on_the_leader(preflight_setup: PreflightSetup) -> None:

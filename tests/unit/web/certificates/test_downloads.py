@@ -118,3 +118,15 @@ async def test_host_generated_key_is_not_offered() -> None:
         assert (
             "Create the file on the host" in (await alice.post("certificate-pkcs12", {**named, "password": "x"})).said
         )
+
+
+async def test_download_in_a_browser_is_a_manual_copy() -> None:
+    async with open_api() as api:
+        stored = await api.world.certificates.request(ALICE, certificate_params())
+        browser = await administrator(api)
+        assert "Download new files after each renewal" in (await browser.get(PAGE)).root.text
+        for program in ("Mozilla/5.0 (X11)", "curl/8.5.0"):
+            await browser.get(f"certificate-file?{QUERY}&part=leaf", **{"User-Agent": program})
+        await api.services.activity.fetches.flush()
+        fetches = api.services.activity.fetches.latest_fetches(stored.certificate.id)
+        assert {fetch.program: fetch.is_manual for fetch in fetches} == {"manual-download": True, "curl/8.5.0": False}

@@ -115,3 +115,12 @@ async def test_empty_receiver_form_flags_the_name_and_the_connection() -> None:
         for receiver_type, field in (("slack", "url"), ("email", "smtp_server"), ("pagerduty", "integration_key")):
             form = (await admin.get(f"receiver-edit?type={receiver_type}")).form("receiver-edit")
             assert {"name", field} <= (await admin.submit(form)).wrong().keys()
+
+
+async def test_browser_checks_the_name_and_refused_form_asks_for_its_secret_again() -> None:
+    async with open_api() as api:
+        browser = await administrator(api)
+        page = await browser.get("receiver-edit?type=webhook")
+        assert page.root.all("input", pattern=r"[A-Za-z0-9][A-Za-z0-9._\-]{0,62}")
+        page = await browser.submit(page.form("receiver-edit"), name="My hook", url="http://127.0.0.1:1/hook")
+        assert "Enter this value again" in page.root.text
