@@ -130,7 +130,7 @@ CERTIFICATE_API = (
     ),
     Route(
         "POST /api/v1/certificate/prepare",
-        WRITERS,
+        WRITERS | Principal.RESTRICTED_TOKEN,  # gets no DNS checks for names that it may not request
         query=SHOP,
         json=NEW_CERTIFICATE,
         shows="blockers",
