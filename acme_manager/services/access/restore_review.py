@@ -270,8 +270,8 @@ class RestoreReviews:
         suspended = [user.name for user in self._users.collection.table.records() if self._users.is_suspended(user)]
         if suspended:
             sentences.append(
-                f"These users can log in again once the review is complete: {format_truncated_name_list(suspended)}. "
-                "First remove those who have left."
+                f"These users need new invitation links: {format_truncated_name_list(suspended)}. "
+                "Remove the users who have left."
             )
         if review.teams:
             sentences.append(f"Deleted teams that are back: {format_truncated_name_list(review.teams)}.")
@@ -302,17 +302,19 @@ class RestoreReviews:
         async with self._lock:
             self.require_open_review()
             released = self.list_held_certificates()
-            invited_ids = [user.uid for user in self._users.collection.table.records() if user.link]
+            invited_ids = [user.uid for user in self._users.collection.table.records()]
             if invited_ids:
-                await self._users.collection.edit_many(invited_ids, self._end_restored_link)
+                await self._users.collection.edit_many(invited_ids, self._end_restored_access)
             await self._reviews.delete(REVIEW_KEY)
             with unavailable_as_outcome_unknown():
                 async for hold_key in CooperativeIterator(tuple(self._holds.table.keys())):
                     self._holds.remove(hold_key)
         return list(filter(None, map(self._deps.state.certificates.get, released)))
 
-    def _end_restored_link(self, _uid: str, user: User | None) -> User | None:
-        """Drop an invitation link that may have been used or replaced after the backup."""
+    def _end_restored_access(self, _uid: str, user: User | None) -> User | None:
+        """Drop a key or an invitation link that may have ended after the backup."""
+        if user and self._users.is_suspended(user):
+            return replace(user, link=None, key_hash="")
         return replace(user, link=None) if user and self._users.is_invited_before_restore(user) else user
 
 

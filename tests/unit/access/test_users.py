@@ -177,7 +177,7 @@ async def test_invited_identity_is_no_second_person(requester):
             await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key=key, status=409)
 
 
-async def test_restored_users_wait_for_the_review_and_restored_links_end():
+async def test_restored_keys_and_links_stay_ended_after_the_review():
     async with open_api() as api:
         key = await accept(api, await invite(api, "anna"))
         unused = await invite(api, "ben")
@@ -188,9 +188,10 @@ async def test_restored_users_wait_for_the_review_and_restored_links_end():
         assert await list_statuses(api) == {"anna": "suspended", "ben": "link_expired"}
         await call(api, "POST", "/restore-review/complete", key=key, status=401)
         assert "anna" in str((await call(api, "GET", "/restore-review"))["entries"])
-        assert "can log in again" in (await (await administrator(api)).get("restore-review")).text
+        assert "need new invitation links" in (await (await administrator(api)).get("restore-review")).text
         await api.services.access.restore_reviews.complete_review()
-        await call(api, "GET", "/whoami", key=key)
+        await call(api, "GET", "/whoami", key=key, status=401)
+        assert await list_statuses(api) == {"anna": "link_expired", "ben": "link_expired"}
         await accept(api, unused, status=401)
 
 

@@ -17,7 +17,7 @@ class ModelUser:
 
 
 class UserModel:
-    """Only the latest key of a current user works, with the current role. A link works once, and ends at a restore."""
+    """Only the latest key of a current user works, with the current role. A link works once. A restore ends both."""
 
     token_ids = ()
 
@@ -35,7 +35,7 @@ class UserModel:
         return dict(self.users)
 
     def restore(self, users):
-        self.users = {name: attrs.evolve(user, code="") for name, user in users.items()}
+        self.users = {name: attrs.evolve(user, code="", api_key="") for name, user in users.items()}
 
     async def take_step(self):
         name = self.rng.choice(NAMES)
