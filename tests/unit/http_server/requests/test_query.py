@@ -30,6 +30,7 @@ RAW_QUERY_READERS = {
     "http_server/app.py: redirect_to_https_or_refuse",
     "http_server/requests/ignored_input.py: _is_body_redundant",
     "http_server/requests/ignored_input.py: _reject_ignored_query_parameters",
+    "http_server/requests/ignored_input.py: list_ignored_query_parameters",
     "http_server/forwarding/leader_client.py: build_forwarded_request",
     "http_server/requests/refusals.py: collect_refused_parameters",
     "http_server/requests/request.py: _iter_url_and_name_values",

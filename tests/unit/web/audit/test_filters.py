@@ -43,7 +43,7 @@ async def test_filters_match_what_the_columns_show() -> None:
         admin = await administrator(api)
         for row in (await admin.get("audit?q=alice")).root.one("tbody").all("tr"):
             event = row.one("summary").text
-            _time, target, result, actor, _owner = (cell.text for cell in row.all("td"))
+            _time, target, result, actor = (cell.text for cell in row.all("td"))
             for text in (event, target, result, actor):
                 query = urlencode({"q": text, "actor": actor, "object": target})
                 exported, _verification = csv.DictReader(io.StringIO((await admin.get(f"audit-csv?{query}")).body))
