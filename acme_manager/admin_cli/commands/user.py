@@ -14,6 +14,9 @@ from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
+    describe_changes,
+    dry_run_option,
+    end_if_dry_run,
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option
@@ -80,10 +83,14 @@ def add_user(session: Session, name: str, role: str) -> None:
 @group.command("update", examples="acme-manager user update anna --role administrator")
 @_name_argument
 @click.option("--role", type=_ROLES, required=True, help=_ROLE_HELP)
+@dry_run_option
 @click.pass_obj
 def update_user(session: Session, name: str, role: str) -> None:
     """Change a user's role. Tokens that the user has created stay valid."""
-    user = session.admin_client.put(f"/users/{_find_user(session, name)['id']}/role", {"role": _expand_role(role)})
+    user = _find_user(session, name)
+    changes = {"role": _expand_role(role)}
+    end_if_dry_run(session, f"Change the role of {user['name']}", objects=describe_changes(user, changes))
+    user = session.admin_client.put(f"/users/{user['id']}/role", changes)
     session.print_result(user, f"{user['name']} now has the role {user['role']}.")
 
 
