@@ -57,6 +57,11 @@ def print_access_review(review: JsonObject) -> None:
         heading = "Pending CSRs, which the offboarding of their sender cancels. Cancel any order at the CA yourself"
         _print_certificates(heading, review["pending_csrs"])
     _print_certificates("Certificates that were deleted, but are still valid", review["deleted_certificates"])
+    if review["deleted_certificates"]["total"]:
+        print_note(
+            "Another certificate may now have the same ID. To revoke only a deleted certificate, use 'certificate "
+            "revoke' with the --deletion-id from 'certificate list-deleted'."
+        )
     print_section(
         "Other tokens to check: their origin is unknown, or their owner has this name",
         [{"id": token_id} for token_id in review["unattributed_tokens"]],
@@ -68,10 +73,20 @@ def print_access_review(review: JsonObject) -> None:
         {"Kind": "kind", "Name": "name"},
     )
     print_section(
-        "Users whom the person invited, or with the same name. Their keys stay valid: remove or reinvite them",
+        "Users whom the person invited, or with the same name. Their keys or links stay valid: remove or reinvite them",
         [{"name": name} for name in review.get("related_users", [])],  # earlier servers don't send the field
         {"User": "name"},
     )
+    print_section(
+        "Unused invitation links, which end with the person's access. Reinvite the users who still need access",
+        [{"name": name} for name in review.get("unused_invitations", [])],  # earlier servers don't send the field
+        {"User": "name"},
+    )
+    for gap in review.get("history_gaps", []):  # earlier servers don't send the field
+        print_note(
+            f"Warning: the audit log has a gap from {format_time(gap['since'])} to {format_time(gap['until'])} "
+            f"({gap['cause']}). Key downloads, logins, tokens and requests of that period may be missing."
+        )
     if not review["history_complete"]:
         since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")

@@ -19,6 +19,7 @@ from acme_manager.actions.access.offboarding import (
 )
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.audit.entries import AuditGap
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -101,13 +102,16 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `own_keys`: certificates that they have requested with a key of their own.
     - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate. An offboarding cancels them.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
+      An existing certificate, or another deleted certificate, may have the same ID.
     - `unattributed_tokens`: the IDs of tokens that a person may also know. Either an earlier release did not record
       who obtained the token or one of its ACME accounts, or the token's owner has the person's name.
     - `related_users`: the invited users whom a person has invited, also indirectly, or who have the person's name. The
-      person may have their API keys. An offboarding ends only the unused links that the person has created.
+      person may have their API keys or links, which stay valid after an offboarding.
+    - `unused_invitations`: the users who have a valid link from the person. An offboarding ends these links.
     - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
     - `history_since`: the time of the oldest audit entry that was searched.
+    - `history_gaps`: the periods whose key downloads, logins, tokens and requests may be missing, newest first.
     """
 
     tokens: list[ObtainedToken]
@@ -119,9 +123,11 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     deleted_certificates: CertificateIdList
     unattributed_tokens: list[str]
     related_users: list[str]
+    unused_invitations: list[str]
     changed_settings: list[ChangedSetting]
     history_complete: bool
     history_since: str | None
+    history_gaps: list[AuditGap]
 
 
 @attrs.frozen(kw_only=True)
@@ -310,11 +316,13 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         deleted_certificates=_list_certificate_ids(review.deleted_certificates),
         unattributed_tokens=[token.id for token in review.unattributed_tokens],
         related_users=[user.name for user in review.related_users],
+        unused_invitations=[user.name for user in review.unused_invitations],
         changed_settings=[
             ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
         ],
         history_complete=review.history.is_complete,
         history_since=format_unix_milliseconds(searched_back_to) if searched_back_to else None,
+        history_gaps=review.history.gaps,
     )
 
 

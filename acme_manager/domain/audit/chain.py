@@ -10,7 +10,13 @@ from typing import Any
 import msgspec
 
 from acme_manager.domain.audit.actions import GAP_ACTION
-from acme_manager.domain.audit.entries import AuditGap, AuditRecord, audit_entry_from_json, audit_entry_to_json
+from acme_manager.domain.audit.entries import (
+    AuditGap,
+    AuditRecord,
+    audit_entry_from_json,
+    audit_entry_to_json,
+    parse_gap_entry,
+)
 
 MAX_REPORTED_CHAIN_BREAKS = 20
 _MAX_SEGMENT_ENTRIES = 100  # a search reads whole segments
@@ -111,8 +117,7 @@ class AuditChainVerifier:
         self.entries += len(readable_entries)
         for entry in readable_entries:
             if entry.action == GAP_ACTION:
-                since, _, until = entry.object.partition("/")
-                self.gaps.append(AuditGap(since, until, entry.detail))
+                self.gaps.append(parse_gap_entry(entry))
         if segment.get("number") != number:
             self._record_break(number, f"the segment was replaced by segment {segment.get('number')}")
         elif not isinstance(entries, list) or len(readable_entries) != len(entries):

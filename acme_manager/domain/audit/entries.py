@@ -267,6 +267,12 @@ def build_gap_entry(since_ms: int, until_ms: int, cause: str) -> AuditRecord:
     return AuditRecord(at=until_ms, actor=SYSTEM_ACTOR, action=GAP_ACTION, object=f"{since}/{until}", detail=cause)
 
 
+def parse_gap_entry(entry: AuditRecord) -> AuditGap:
+    """Return the gap that an entry from `build_gap_entry` reports."""
+    since, _, until = entry.object.partition("/")
+    return AuditGap(since, until, entry.detail)
+
+
 def audit_entry_to_json(entry: AuditRecord) -> dict[str, Any]:
     """Return the fields of an entry for storage, without those that have their default value."""
     record = attrs.asdict(entry, recurse=False)

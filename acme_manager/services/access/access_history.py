@@ -9,9 +9,16 @@ import attrs
 import trio
 
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.audit.actions import RESTORE_ACTION
-from acme_manager.domain.audit.entries import AuditRecord, format_actor_name, with_typed_fields
+from acme_manager.domain.audit.actions import GAP_ACTION, RESTORE_ACTION
+from acme_manager.domain.audit.entries import (
+    AuditGap,
+    AuditRecord,
+    format_actor_name,
+    parse_gap_entry,
+    with_typed_fields,
+)
 from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.services.audit.log import AuditLog
 
 _SEARCH_TIMEOUT_SECONDS = 10.0
@@ -27,6 +34,24 @@ _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
 
 
 @attrs.define(kw_only=True, eq=False)
+class KeyDownloads:
+    """The certificates whose private keys a person has downloaded.
+
+    The UID covers all versions, because a renewal can reuse the key, and a replaced version stays valid. The
+    fingerprint finds the downloaded version under another UID, for example after an import.
+    """
+
+    uids: set[str] = attrs.field(factory=set)
+    fingerprints: set[str] = attrs.field(factory=set)
+    owners: set[str] = attrs.field(factory=set)  # at the download, and after each later transfer
+    ids_without_uid: set[str] = attrs.field(factory=set)  # from the entries of earlier releases
+
+    def includes(self, certificate: Certificate) -> bool:
+        """Return True if a download has the certificate's UID or fingerprint."""
+        return certificate.leaf_sha256 in self.fingerprints or (bool(self.uids) and certificate.ref.uid in self.uids)
+
+
+@attrs.define(kw_only=True, eq=False)
 class AccessHistory:
     """What the audit log says about all tokens, and about one `person`.
 
@@ -37,6 +62,7 @@ class AccessHistory:
     person: Person | None
     is_complete: bool = False
     searched_back_to: int = 0
+    gaps: list[AuditGap] = attrs.field(factory=list)  # newest first
     owner_by_token: dict[str, str] = attrs.field(factory=dict)
     has_person_acted: bool = False
     login_owners: set[str] = attrs.field(factory=set)  # empty text: a login as an administrator or an auditor
@@ -44,11 +70,12 @@ class AccessHistory:
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
     imported_by_person: set[str] = attrs.field(factory=set)
-    downloaded_by_person: set[str] = attrs.field(factory=set)  # certificates whose private keys the person has
+    downloads: KeyDownloads = attrs.field(factory=KeyDownloads)
     changed_settings: set[tuple[str, str]] = attrs.field(factory=set)  # kind and name; saved by the person
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
     _deleted_settings: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _keys_after_transfers: dict[str, set[str]] = attrs.field(factory=dict, init=False)
+    _later_owners_by_uid: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
     _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
 
     def add_entry(self, entry: AuditRecord) -> None:
@@ -56,6 +83,8 @@ class AccessHistory:
         if 400 <= entry.status < 500:
             return
         entry = with_typed_fields(entry)
+        if entry.action == GAP_ACTION:
+            self.gaps.append(parse_gap_entry(entry))
         if entry.moved_to:
             self._add_transfer(entry)
         if entry.action.startswith("token.") and entry.owner:
@@ -72,6 +101,7 @@ class AccessHistory:
     def _add_transfer(self, entry: AuditRecord) -> None:
         old_key = entry.object
         new_key = entry.moved_to
+        self._later_owners_by_uid[entry.object_uid].add(CertificateId.from_key(new_key).owner)
         current_keys = set(self._keys_after_transfers.get(new_key, {new_key}))
         for current_key in current_keys:
             self.former_keys[current_key].add(old_key)
@@ -92,10 +122,20 @@ class AccessHistory:
         elif entry.action == "certificate.import":
             self.imported_by_person.add(entry.object)
         elif entry.action == "key.download":
-            self.downloaded_by_person.add(entry.object)
+            self._add_download(entry)
         setting = _identify_setting(entry, "change")
         if setting is not None and setting not in self._deleted_settings:
             self.changed_settings.add(setting)
+
+    def _add_download(self, entry: AuditRecord) -> None:
+        if entry.sha256:
+            self.downloads.fingerprints.add(entry.sha256)
+        if not entry.object_uid:
+            self.downloads.ids_without_uid.add(entry.object)
+            return
+        self.downloads.uids.add(entry.object_uid)
+        self.downloads.owners.add(CertificateId.from_key(entry.object).owner)
+        self.downloads.owners.update(self._later_owners_by_uid.get(entry.object_uid, ()))
 
     def list_requested_by_tokens(self, token_ids: Iterable[str]) -> set[str]:
         """Return the keys of the certificates that these tokens have requested or edited."""

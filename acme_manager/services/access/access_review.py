@@ -16,6 +16,7 @@ from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.pattern_index import PatternIndex
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
@@ -105,7 +106,8 @@ class AccessReview:
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: tokens that a person may also know, but that are not recorded as theirs.
     - `user`: the invited user who is this person.
-    - `related_users`: other invited users whose API keys a person may have.
+    - `related_users`: other invited users whose valid API keys or links a person may have, even after an offboarding.
+    - `unused_invitations`: the users with a valid link from a person, which an offboarding ends.
     """
 
     credentials: ObtainedCredentials
@@ -117,6 +119,7 @@ class AccessReview:
     unattributed_tokens: Sequence[Token] = ()
     user: User | None = None
     related_users: Sequence[User] = ()
+    unused_invitations: Sequence[User] = ()
 
     @property
     def is_person_known(self) -> bool:
@@ -138,6 +141,7 @@ class AccessReviewer:
     unrevoked: UnrevokedCertificates
     csrs: PendingCsrStore
     users: UserDirectory
+    has_valid_key_or_link: Callable[[User], bool]
     analyze_revocations: RevocationAnalyzer
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
@@ -166,7 +170,7 @@ class AccessReviewer:
         owners = {*history.login_owners, *(origin.team for origin in origins)} - {""}
         filters = [CertificateAccessFilter(owner) for owner in owners]
         filters += _select_by_keys(
-            history.installable_certificates | history.imported_by_person | history.downloaded_by_person
+            history.installable_certificates | history.imported_by_person | history.downloads.ids_without_uid
         )
         review = await self._build_review(credentials, history, token_ids | history.obtained_token_ids, filters)
         may_be_administrator = person.has_api_key or "" in history.login_owners
@@ -179,11 +183,19 @@ class AccessReviewer:
                 or ((may_be_administrator or token.username in owners) and self._has_unknown_origin(token))
             )
         ]
+        related_users = []
+        unused_invitations = []
+        for related in filter(self.has_valid_key_or_link, self.users.list_related(person)):
+            if related.link is not None and person.has_actor_name(related.invited_by):
+                unused_invitations.append(related)
+            else:
+                related_users.append(related)
         return attrs.evolve(
             review,
             unattributed_tokens=unattributed,
             user=self.users.find_actor(person.actor_name),
-            related_users=self.users.list_related(person),
+            related_users=related_users,
+            unused_invitations=unused_invitations,
         )
 
     async def review_token(self, token_id: str) -> AccessReview:
@@ -301,24 +313,31 @@ class AccessReviewer:
         server_keys: Iterable[CertificateAccessFilter],
         own_keys: Iterable[CertificateAccessFilter],
     ) -> AccessReview:
-        """Complete a review with the certificates that the filters select now, or selected before a transfer."""
+        """Complete a review with the downloaded keys, and with what the filters select now or before a transfer."""
         with_server_key = _CertificateSelection(history.former_keys)
         await with_server_key.add_filters(server_keys)
         with_csr = _CertificateSelection(history.former_keys)
         await with_csr.add_filters(own_keys)
 
-        def is_selected(certificate: Certificate) -> bool:
-            return (with_csr if certificate.csr else with_server_key).includes(certificate)
+        def has_downloadable_key(certificate: Certificate) -> bool:
+            return history.downloads.includes(certificate) or (
+                not certificate.csr and with_server_key.includes(certificate)
+            )
 
-        certificates = self.deps.state.certificates
-        existing = [
-            certificate async for certificate in certificates.iter_records_cooperatively() if is_selected(certificate)
-        ]
-        deleted = dict[str, Certificate]()
-        for owner in with_server_key.list_owners() | with_csr.list_owners():
-            async for certificate in CooperativeIterator(await self.unrevoked.list_certificates_of_owner(owner)):
-                if certificates.get(certificate.key) is None and is_selected(certificate):
-                    deleted[certificate.key] = certificate
+        def has_own_key(certificate: Certificate) -> bool:
+            return bool(certificate.csr) and with_csr.includes(certificate)
+
+        def is_selected(certificate: Certificate) -> bool:
+            return has_downloadable_key(certificate) or has_own_key(certificate)
+
+        downloadable = []
+        requested_with_csr = []
+        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
+            if has_downloadable_key(certificate):
+                downloadable.append(certificate)
+            if has_own_key(certificate):
+                requested_with_csr.append(certificate)
+        owners = with_server_key.list_owners() | with_csr.list_owners() | history.downloads.owners
         pending_csrs = [
             pending.certificate
             for owner in sorted(with_csr.list_owners())
@@ -327,12 +346,31 @@ class AccessReviewer:
         ]
         return AccessReview(
             credentials=credentials,
-            downloadable_keys=[certificate for certificate in existing if not certificate.csr],
-            own_keys=[certificate for certificate in existing if certificate.csr],
+            downloadable_keys=downloadable,
+            own_keys=requested_with_csr,
             pending_csrs=pending_csrs,
-            deleted_certificates=[deleted[key] for key in sorted(deleted)],
+            deleted_certificates=await self._find_deleted(owners, is_selected, history),
             history=history,
         )
+
+    async def _find_deleted(
+        self, owners: Collection[str], is_selected: Callable[[Certificate], bool], history: AccessHistory
+    ) -> list[Certificate]:
+        """Return each selected certificate that is deleted and still valid, even if another certificate has its ID."""
+        certificates = self.deps.state.certificates
+        deleted_by_uid = dict[str, Certificate]()
+        for owner in sorted(owners):
+            async for copy in CooperativeIterator(await self.unrevoked.list_certificates_of_owner(owner)):
+                current = certificates.get(copy.key)
+                if not is_selected(copy) or (current is not None and is_same_certificate(current, copy)):
+                    continue
+                # A renamed successor takes a copy along. Prefer the ID under which the certificate was deleted.
+                if copy.ref.uid not in deleted_by_uid or copy.key not in history.former_keys:
+                    deleted_by_uid[copy.ref.uid] = copy
+        if deleted_by_uid:
+            async for certificate in certificates.iter_records_cooperatively():
+                deleted_by_uid.pop(certificate.uid, None)  # restored under another ID
+        return sorted(deleted_by_uid.values(), key=lambda certificate: certificate.key)
 
 
 class _CertificateSelection:

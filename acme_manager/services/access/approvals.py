@@ -189,11 +189,11 @@ class Approvals:
     def is_applicant(self, participant: ApprovalParticipant, request: ApprovalRequest) -> bool:
         """Return True if the participant asked for this approval, in person or with a token that they created.
 
-        Users count as the person with whom their invitations began, who could have used the links.
+        Users count as each of their direct and indirect inviters, who could have used the links.
         """
         token = self._deps.state.tokens.get(participant.name)
         identities = {participant.name, token.creator} if token and token.creator else {participant.name}
-        identities |= {self._users.get_root_inviter(identity) for identity in identities}
+        identities = {name for identity in identities for name in self._users.list_with_inviters(identity)}
         return not identities.isdisjoint(request.applicants)
 
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
@@ -361,8 +361,8 @@ class Approvals:
             )
         # A token of the requester can't approve anyway, so only the person behind a further token is recorded.
         person = _get_requesting_person(requester)
-        inviter = self._users.get_root_inviter(person)
-        applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, person, inviter)))
+        identities = self._users.list_with_inviters(person)
+        applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, *identities)))
         request = replace(request, applicants=applicants[:_MAX_APPLICANTS])
         request = request.with_teams(self._store.find_protecting_teams(owner, name))
         if request != stored:

@@ -154,8 +154,7 @@ class UserManagement:
             name=name,
             role=role,
             invited_at=self.deps.clock.now(),
-            invited_by=by.name,
-            root_inviter=self.directory.get_root_inviter(by.name),
+            inviters=self.directory.build_inviters(by.name),
             link=InvitationLink(code_hash=hash_secret(code.text), inviter_login=replace(by.login, id="-")),
         )
 

@@ -17,6 +17,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.domain.text.sanitize import clean_pasted_secret
+from acme_manager.errors import Conflict
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import Grouped
@@ -24,6 +25,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 
 LINK_LIFETIME = timedelta(days=3)
+_MAX_INVITERS = 20  # of one user; all users share one record
 _USER_KEY = re.compile(r"user_([0-9a-f]{8,64})_[\w-]{43}")
 
 
@@ -44,18 +46,22 @@ class InvitationLink(msgspec.Struct, frozen=True, kw_only=True):
 class User(msgspec.Struct, frozen=True, kw_only=True):
     """A person who has either a `link`, or the API key for which the link was exchanged.
 
-    `invited_at` and `invited_by` describe the latest link. `root_inviter` is the configured API key or the SSO user
-    with whom the chain of invitations began. Both inviters are named as in the audit log.
+    `invited_at` and `inviters` describe the latest link. `inviters` are the link's creator, that person's inviter, and
+    so on up to a configured API key or an SSO user. They stay after a removal, and are named as in the audit log.
     """
 
     uid: str
     name: str
     role: UserRole
     invited_at: datetime
-    invited_by: str
-    root_inviter: str
+    inviters: tuple[str, ...]
     link: InvitationLink | None = None
     key_hash: str = ""
+
+    @property
+    def invited_by(self) -> str:
+        """The creator of the latest link."""
+        return self.inviters[0]
 
     @property
     def person(self) -> Person:
@@ -126,25 +132,30 @@ class UserDirectory:
         """Return the user whom the audit log shows with this name."""
         return next((user for user in self.collection.table.records() if user.person.has_actor_name(actor_name)), None)
 
-    def get_root_inviter(self, actor_name: str) -> str:
-        """Return who may control an identity by having used its invitation link. By default, that is the identity."""
+    def list_with_inviters(self, actor_name: str) -> tuple[str, ...]:
+        """Return an identity, followed by everyone who may control it by having used an invitation link."""
         user = self.find_actor(actor_name)
-        return user.root_inviter if user else actor_name
+        inviters = user.inviters if user else ()
+        return tuple(dict.fromkeys((actor_name, *inviters)))
+
+    def build_inviters(self, creator_name: str) -> tuple[str, ...]:
+        """Return the inviters to store with a new link. Raises Conflict."""
+        inviters = self.list_with_inviters(creator_name)
+        if len(inviters) > _MAX_INVITERS:
+            raise Conflict(
+                f"you can't create a link, because your own access comes from a chain of {_MAX_INVITERS} invitations: "
+                "ask an administrator with a key from config.yml or with single sign-on to reinvite you"
+            )
+        return inviters
 
     def list_related(self, person: Person) -> list[User]:
         """Return the other users that a person may control: namesakes, and direct and indirect invitees."""
-        users = [user for user in self.list_users() if not person.has_actor_name(user.person.actor_name)]
-        invitees = dict[str, list[User]]()
-        for user in users:
-            for inviter in (user.invited_by, user.root_inviter):
-                invitees.setdefault(inviter.casefold(), []).append(user)
-        related = {user.uid for user in users if user.name.casefold() == person.name.casefold()}
-        inviters = [person]
-        while inviters:
-            for user in invitees.pop(inviters.pop().actor_name.casefold(), ()):
-                related.add(user.uid)
-                inviters.append(user.person)
-        return [user for user in users if user.uid in related]
+        return [
+            user
+            for user in self.list_users()
+            if not person.has_actor_name(user.person.actor_name)
+            and (user.name.casefold() == person.name.casefold() or any(map(person.has_actor_name, user.inviters)))
+        ]
 
     def get_api_key(self, uid: str) -> ApiKey | None:
         """Return a user's API key, if the user has a valid key."""

@@ -27,8 +27,8 @@ from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.user_management import UserManagement
-from acme_manager.services.access.users import UserDirectory
+from acme_manager.services.access.user_management import UserManagement, UserStatus
+from acme_manager.services.access.users import User, UserDirectory
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
@@ -106,9 +106,14 @@ def build_access_services(
     csrs = PendingCsrStore(deps)
     deps.references.add_storage_lookup(Relation.PENDING_CSR_OF_TEAM, csrs.list_certificate_keys)
     directory = UserDirectory(deps)
+
+    def has_valid_key_or_link(user: User) -> bool:
+        return invited_users.get_status(user) in {UserStatus.ACTIVE, UserStatus.INVITED}
+
     reviewer = AccessReviewer(
         deps=deps,
         users=directory,
+        has_valid_key_or_link=has_valid_key_or_link,
         audit=audit,
         acme_clients=acme_clients,
         install_commands=install_commands,

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 
+import attrs
 import pytest
 
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.errors import StorageUnavailable
+from acme_manager.services.access.access_history import AccessHistory
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.unit.api.audit.helpers import entries, open_audited
 from tests.unit.api.world import ADMIN
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.access.helpers import configure_common
 from tests.unit.web.browser import administrator
@@ -67,6 +70,72 @@ async def test_download_has_one_audit_entry_and_is_listed_for_offboarding():
         assert (entry["purpose"], entry["owner"], entry["serial"]) == ("Ben", "alice", stored.certificate.serial)
         response = await api.client.get("/api/v1/access-review?api_key=Ben", headers=ADMIN)
         assert (await response.get_json())["downloadable_keys"]["ids"] == [stored.certificate.key]
+
+
+async def administer(api, method, path, body=None):
+    response = await api.client.open(f"/api/v1{path}", method=method, json=body or {}, headers=ADMIN)
+    assert response.status_code < 300, await response.get_data()
+    return await response.get_json()
+
+
+async def list_keys_of_ben(api):
+    """Return the IDs of the existing and of the deleted certificates in Ben's review."""
+    review = await administer(api, "GET", "/access-review?api_key=Ben")
+    return review["downloadable_keys"]["ids"], review["deleted_certificates"]["ids"]
+
+
+@pytest.mark.parametrize("has_csr", [False, True])
+async def test_review_tells_a_deleted_certificate_from_its_successor(has_csr):
+    async with open_site() as (api, stored):
+        key = stored.certificate.key
+        await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+        await administer(api, "DELETE", "/certificate/test/example.com?owner=alice")
+        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com") if has_csr else ""))
+        assert await list_keys_of_ben(api) == ([], [key])
+        if not has_csr:  # a certificate with a CSR can't be renamed
+            await administer(api, "POST", "/certificate/rename", {"id": key, "new_id": "alice/successor"})
+            assert await list_keys_of_ben(api) == ([], [key])
+        await administer(api, "POST", "/certificate/restore?owner=alice", CERTIFICATE | {"new_name": "restored"})
+        assert await list_keys_of_ben(api) == (["alice/restored"], [])
+
+
+async def test_review_lists_each_deleted_certificate_of_one_id():
+    async with open_site() as (api, stored):
+        for _ in range(2):
+            await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+            await administer(api, "DELETE", "/certificate/test/example.com?owner=alice")
+            await api.world.certificates.request(ALICE, certificate_params())
+        assert await list_keys_of_ben(api) == ([], [stored.certificate.key] * 2)
+
+
+@pytest.mark.parametrize("next_key", ["reused", "generated", "csr"])
+async def test_review_follows_a_download_through_new_versions_and_ids(next_key):
+    async with open_site() as (api, stored):
+        key = stored.certificate.key
+        await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+        edit = CERTIFICATE | {"san": "www.example.com", "reuse_key": next_key == "reused"}
+        if next_key == "csr":
+            edit = CERTIFICATE | {"csr": csr_for("example.com")}
+        assert (await administer(api, "PUT", "/certificate?owner=alice", edit))["serial"] != stored.certificate.serial
+        assert await list_keys_of_ben(api) == ([key], [])
+        await administer(api, "PUT", "/team/news")
+        await administer(api, "POST", "/operations/transfer", {"names": ["example.com"], "to": "news"})
+        await api.world.certificates.request(ALICE, certificate_params())
+        assert await list_keys_of_ben(api) == (["news/test/example.com"], [])
+        await administer(api, "DELETE", "/certificate/test/example.com?owner=news")
+        assert await list_keys_of_ben(api) == ([], ["news/test/example.com"])
+
+
+async def test_download_that_an_earlier_release_has_logged_is_found_by_id(monkeypatch):
+    add_entry = AccessHistory.add_entry
+
+    def add_old_entry(history, entry):
+        add_entry(history, attrs.evolve(entry, object_kind="", object_uid="", sha256=""))
+
+    monkeypatch.setattr(AccessHistory, "add_entry", add_old_entry)
+    async with open_site() as (api, stored):
+        await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+        assert await list_keys_of_ben(api) == ([stored.certificate.key], [])
 
 
 async def test_no_key_is_sent_before_its_audit_entry_is_stored(monkeypatch):

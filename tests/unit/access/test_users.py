@@ -9,6 +9,10 @@ from datetime import timedelta
 import pytest
 import trio
 
+from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.config.model import ApiKey
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
 from tests.parts.admin_cli import run_cli
@@ -19,7 +23,7 @@ from tests.unit.api.served import serving
 from tests.unit.api.world import Api
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.world import NOW, FixedClock
-from tests.unit.web.access.helpers import copyable_texts
+from tests.unit.web.access.helpers import configure_common, copyable_texts
 from tests.unit.web.browser import Browser, administrator
 
 
@@ -97,13 +101,63 @@ async def test_removal_ends_tokens_and_links_and_names_the_invitees():
         unused = await invite(api, "dora", key=key)
         await invite(api, "unrelated")
         result = await call(api, "POST", "/users/offboard", {"user": "ANNA", "in_use": "end"})
-        assert result["review"]["related_users"] == ["ben", "cleo", "dora"]
+        assert result["review"]["related_users"] == ["ben", "cleo"]
+        assert result["review"]["unused_invitations"] == ["dora"]
         assert (await api.client.get("/api/v1/whoami", headers=bearer_headers(token["token"]))).status_code == 401
 
         await accept(api, await invite(api, "anna"))  # a namesake revives nothing
         await call(api, "GET", "/whoami", key=key, status=401)
         await accept(api, unused, status=401)
         await call(api, "POST", f"/users/{invitation['user']['id']}/reinvite", status=404)
+
+
+async def test_review_lists_the_invitees_of_a_removed_invitee():
+    async with open_api() as api:
+        annas_key = await accept(api, await invite(api, "anna"))
+        bens_key = await accept(api, await invite(api, "ben", key=annas_key))
+        await accept(api, await invite(api, "cleo", key=bens_key))
+        await invite(api, "ended", key=bens_key)
+        await invite(api, "dora", key=annas_key)
+        await call(api, "POST", "/users/offboard", {"api_key": "ben"}, key=annas_key)
+        review = await call(api, "GET", "/access-review?api_key=anna")
+        assert (review["related_users"], review["unused_invitations"]) == (["cleo"], ["dora"])
+        page = await (await administrator(api)).get("user-offboard?api_key=anna")
+        assert "dora" in page.id("unused-invitations").text
+
+
+async def test_chain_of_inviters_is_limited(monkeypatch):
+    monkeypatch.setattr("acme_manager.services.access.users._MAX_INVITERS", 1)
+    async with open_api() as api:
+        key = await accept(api, await invite(api, "anna"))
+        assert "config.yml" in str(await call(api, "POST", "/users", {"name": "ben"}, key=key, status=409))
+
+
+async def test_inviter_is_no_second_person_after_a_new_link_from_another_key():
+    async with open_api() as api:
+        configure_common(api.services, api_keys=(ApiKey(hash=hash_secret("other"), purpose="Other"),))
+        anna = await invite(api, "anna")
+        bens_key = await accept(api, await invite(api, "ben", key=await accept(api, anna)))
+        annas_key = await accept(api, await call(api, "POST", f"/users/{anna['user']['id']}/reinvite", key="other"))
+        await api.services.access.teams.save_team("pay", Team(guards=("pay.example.com",)))
+        body = {"issuer": "test", "domain": "pay.example.com"}
+        await call(api, "POST", "/certificate?owner=web", body, key=bens_key, status=403)
+        [approval] = await call(api, "GET", "/approvals")
+        await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key=annas_key, status=409)
+        await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key="other")
+
+
+async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_clock, capsys):
+    async with open_api() as api:
+        await invite(api, "anna")
+        assert (await call(api, "GET", "/access-review?api_key=anna"))["history_gaps"] == []
+        backup = await create_backup_bytes(api.world.storage, STORAGE_PREFIXES)
+    storage = MemoryStorage(FixedClock())
+    await restore(backup, storage, STORAGE_PREFIXES)
+    async with open_api(storage=storage) as api, audited(api):
+        await trio.sleep(120)
+        print_access_review(await call(api, "GET", "/access-review?api_key=anna"))
+        assert "(storage was restored)" in capsys.readouterr().err
+        assert "(storage was restored)" in (await (await administrator(api)).get("user-offboard?api_key=anna")).text
 
 
 async def test_event_stream_of_a_removed_user_sends_nothing_more(autojump_clock):

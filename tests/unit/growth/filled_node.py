@@ -12,6 +12,8 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.approval import ApprovalParticipant
+from acme_manager.domain.access.origin import Person
+from acme_manager.domain.access.session import build_api_key_login
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import (
     Scope,
@@ -28,9 +30,11 @@ from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblem
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.errors import ApprovalPending
+from acme_manager.services.access.user_management import MAX_USERS
+from acme_manager.services.access.users import InvitationLink, User, UserRole
 from acme_manager.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
-from tests.unit.api.world import Api
+from tests.unit.api.world import ADMIN, Api
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW
@@ -81,7 +85,7 @@ class FilledNode:
 
 @asynccontextmanager
 async def open_filled_node(size: int) -> AsyncIterator[FilledNode]:
-    """Open a node with `size` teams, and one owner with `size` records of each kind."""
+    """Open a node with `size` teams and users (below their limit), and one owner with `size` records of each kind."""
     workers: dict[str, Worker] = {}
     make_periodic_loop = WorkerGroup.make_periodic_loop
 
@@ -127,6 +131,28 @@ async def _fill(api: Api, size: int) -> None:
     )
     await api.services.activity.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
     await _add_endpoints(api, size)
+    await _add_users(api, min(size, MAX_USERS - 1))
+
+
+async def _add_users(api: Api, count: int) -> None:
+    """Add users in chains of five invitations that begin with the SSO user `OWNER`. Each last user has only a link."""
+    users = {}
+    login = build_api_key_login(hash_secret(ADMIN["X-API-Key"]), NOW)
+    for number in range(count):
+        position = number % 5
+        inviters = [Person(f"user{number - 1 - step}", has_api_key=True).actor_name for step in range(position)]
+        has_link = position == 4
+        uid = f"{number:016x}"
+        users[uid] = User(
+            uid=uid,
+            name=f"user{number}",
+            role=UserRole.ADMINISTRATOR,
+            invited_at=NOW,
+            inviters=(*inviters, Person(OWNER).actor_name),
+            link=InvitationLink(code_hash=hash_secret(uid), inviter_login=login) if has_link else None,
+            key_hash="" if has_link else hash_secret(uid),
+        )
+    await api.services.access.users.directory.collection.edit_record("", lambda stored: stored.update(users))
 
 
 async def _add_endpoints(api: Api, size: int) -> None:

@@ -10,8 +10,7 @@ def make_user(uid: str, number: int) -> User:
         name=uid,
         role=UserRole.VIEWER,
         invited_at=NOW,
-        invited_by="API key",
-        root_inviter="API key",
+        inviters=("API key",),
         link=InvitationLink(code_hash=str(number), inviter_login=build_api_key_login("hash", NOW)),
     )
 
