@@ -565,6 +565,8 @@ class OrderRejectedByHook(AcmeManagerError):
 class HookFailed(OrderRejectedByHook):
     """A configured hook could not be run or timed out, so it has not judged the order."""
 
+    runbook_key = "hook failed"
+
 
 class ChallengeFailed(AcmeManagerError):
     """A challenge could not be made visible to the CA, or could not be removed again."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -51,6 +52,7 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
     """All that needs a viewer's attention. `problems` also has the causes that the viewer may not see."""
 
     alerts: Sequence[ActiveAlert]
+    severity_counts: Mapping[Severity, int]  # of `alerts`
     problems: ProblemList
     forecast: OutageForecast
     health: HealthTotals
@@ -101,7 +103,15 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     reader = build_reader(viewer)
     problems, health, forecast = await collector.assess(reader, overview)
     alerts = limit_host_alerts(await problems.build_alerts(reader))
-    return VisibleAlerts(alerts=alerts, problems=problems, forecast=forecast, health=health, budgets=budgets)
+    severity_counts = Counter([alert.severity async for alert in CooperativeIterator(alerts)])
+    return VisibleAlerts(
+        alerts=alerts,
+        severity_counts=severity_counts,
+        problems=problems,
+        forecast=forecast,
+        health=health,
+        budgets=budgets,
+    )
 
 
 def remember_alert_count(viewer: Viewer, visible: VisibleAlerts) -> AlertCount:
@@ -191,7 +201,7 @@ async def find_outage_cause(viewer: Viewer, visible: VisibleAlerts, outage: Pred
 
 def compute_overall_severity(visible: VisibleAlerts) -> Severity:
     """Return the worst severity of the health and the alerts. It is GOOD only if all deployments are verified."""
-    severities = [visible.health.level.severity, *(alert.severity for alert in visible.alerts)]
+    severities = [visible.health.level.severity, *visible.severity_counts]
     forecast = visible.forecast
     if forecast.first is not None:
         severities.append(forecast.rate_outage_time(forecast.first.at))

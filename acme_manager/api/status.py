@@ -252,7 +252,7 @@ def _get_role(viewer: Viewer) -> Literal["administrator", "auditor", "owner"]:
 
 
 def _count_alerts(visible: VisibleAlerts) -> AlertTotals:
-    counts = Counter(alert.severity for alert in visible.alerts)
+    counts = Counter(visible.severity_counts)
     return AlertTotals(total=counts.total(), critical=counts[Severity.BAD], warning=counts[Severity.WARN])
 
 

@@ -29,6 +29,7 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     summary: str = ""  # the first sentence of an alert whose reason is a raw error
     argument: str = ""  # a word in the advice's commands, which an alert replaces with the first name in its title
     user_advice: str = ""  # for users who can't fix the cause themselves
+    omits_who_can_fix: bool = False  # `user_advice` does not say who can fix the cause
     clears: str = ""  # when the alert disappears, if that takes more than a few seconds after the fix
     heading: str = ""  # on the troubleshooting page; the title by default
     see: str = ""  # a Markdown link to further reading, for the troubleshooting page
@@ -48,6 +49,11 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """The ID of the entry's heading, as both GitHub and the web UI derive it."""
         heading = self.heading or self.title
         return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+    @property
+    def placeholder_count(self) -> int:
+        """The number of names in the title."""
+        return self.title.count(_NAME_PLACEHOLDER)
 
     def format_title(self, *names: str) -> str:
         """Return the title, with the names in place of its placeholders. Surplus names are ignored."""

@@ -336,6 +336,7 @@ class BulkOperationRequirements(msgspec.Struct, frozen=True, kw_only=True):
     scheduled_at: int = 0  # of the forced renewal, in Unix milliseconds; 0: now
     respect_calendar: bool = False  # applies to the forced renewal
     hold_reason: str = ""  # why the certificate must not be renewed automatically
+    held_by: str = ""  # the ID of the operation behind `hold_reason`
     new_key: str = ""  # the ID of the operation that waits for the host to create a new key
     revoke: RevocationReason | None = None  # the reason for revoking the old certificate after its replacement
     move_to: str = ""  # the issuer of this and all later renewals
@@ -367,6 +368,7 @@ def compute_bulk_requirements(
     ]
     awaiting_key = next((operation for operation in pending if operation.requires_new_keys and certificate.csr), None)
     revoking = next((operation for operation in pending if operation.kind is BulkOperationKind.REVOKE), None)
+    holding = revoking or awaiting_key
     hold_reason = ""
     if revoking is not None and certificate.imported:
         hold_reason = f"bulk operation {revoking.id} waits until a person has revoked and deleted this certificate"
@@ -388,6 +390,7 @@ def compute_bulk_requirements(
         scheduled_at=earliest.compute_scheduled_time(certificate) if earliest else 0,
         respect_calendar=earliest is not None and earliest.calm,
         hold_reason=hold_reason,
+        held_by=holding.id if holding else "",
         new_key=awaiting_key.id if awaiting_key else "",
         # A CA revokes only once, so prefer the reason that marks the key as untrusted.
         revoke=min(reasons, key=lambda reason: reason is not RevocationReason.keyCompromise, default=None),

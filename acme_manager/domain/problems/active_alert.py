@@ -10,7 +10,7 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import find_runbook_entry
+from acme_manager.domain.alerts.runbook import find_runbook_entry, render_advice
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
@@ -18,8 +18,10 @@ from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, can_fix, can_see
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.sentences import format_as_sentence
 
 MAX_LISTED_CONSEQUENCES = 10
+_MAX_LISTED_REASONS = 10
 _HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
 
 
@@ -71,7 +73,10 @@ class ActiveAlert:
     def summary(self) -> Alert:
         """The text of the roots, with the severity and the times of the whole alert."""
         describe = self.roots[0].describe or describe_from_runbook
-        alert = describe(self.roots, self.reader)
+        try:
+            alert = describe(self.roots, self.reader)
+        except Exception as error:  # noqa: BLE001 one rule's text must not hide all alerts
+            alert = _describe_after_error(self.roots, self.reader, error)
         escalations = [alert.worse, *(problem.escalated_at for problem in self.problems)]
         owners = {problem.subject.owner for problem in self.roots}
         return replace(
@@ -88,7 +93,9 @@ class ActiveAlert:
 def describe_who_can_fix(runbook_key: str) -> str:
     """Say who can fix a hidden cause. If the consequence's advice says so, return that advice, to be shown once."""
     entry = find_runbook_entry(runbook_key)
-    return entry.user_advice if entry and "administrator" in entry.user_advice else _HIDDEN_CAUSE_NOTE
+    if entry is None or entry.omits_who_can_fix:
+        return _HIDDEN_CAUSE_NOTE
+    return entry.user_advice or _HIDDEN_CAUSE_NOTE
 
 
 def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
@@ -97,18 +104,45 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
     fix = first.fix
     if fix.read_only_page and not can_fix(reader, first.subject):
         fix = Fix(fix.read_only_page)
-    alert = Alert(key=first.group_key, severity=first.severity, title=first.title, detail=first.reason)
+    reason = _merge_texts([problem.reason for problem in problems])
+    alert = Alert(key=first.group_key, severity=first.severity, title=first.title, detail=reason)
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)
         names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
-        alert = build_runbook_alert(alert.key, first.code, *names, reason=first.reason, for_owner=not reader.is_admin)
+        alert = build_runbook_alert(alert.key, first.code, *names, reason=reason, for_owner=not reader.is_admin)
     return replace(
         alert,
         severity=first.severity,
         title=first.title or alert.title,
-        detail=first.detail or alert.detail,
+        detail=_merge_texts([problem.detail for problem in problems]) or alert.detail,
         since=min((problem.since for problem in problems if problem.since), default=None),
         until=first.until,
         page=fix.page,
         action=fix.action,
     )
+
+
+def _merge_texts(texts: Sequence[str]) -> str:
+    """Return the different reasons of a group as sentences, and count the reasons above the limit."""
+    distinct = list(dict.fromkeys(filter(None, texts)))
+    if len(distinct) == 1:
+        return distinct[0]
+    sentences = [format_as_sentence(text) for text in distinct[:_MAX_LISTED_REASONS]]
+    if len(distinct) > len(sentences):
+        sentences.append(f"Further reasons: {len(distinct) - len(sentences):,}.")
+    return " ".join(sentences)
+
+
+def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Exception) -> Alert:
+    """Return the runbook's general text. The error's message is left out, because the reader may not see all facts."""
+    first = problems[0]
+    entry = find_runbook_entry(first.code)
+    title = (entry.heading or entry.title) if entry else "A problem needs attention"
+    names = format_truncated_name_list({problem.subject.ref.name: None for problem in problems if problem.subject.ref})
+    sentences = [
+        f"Affected: {names}." if names else "",
+        f"Details are missing because of an internal error ({type(error).__name__}). Please report this as a bug.",
+        render_advice(first.code, is_admin=reader.is_admin),
+    ]
+    detail = " ".join(filter(None, sentences))
+    return Alert(key=first.group_key, severity=first.severity, title=title, detail=detail, runbook_key=first.code)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import datetime
 
 import msgspec
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.health.health import HealthProblem
 from acme_manager.domain.problems.visibility import Reader, Subject
 
@@ -42,16 +43,34 @@ class Fix(msgspec.Struct, frozen=True):
     steps: tuple[FixStep, ...] = ()
 
 
+class Symptoms(msgspec.Struct, frozen=True, kw_only=True):
+    """The failures that a problem produces: by their cause (orders/causes.py), or more narrowly by runbook entry."""
+
+    causes: Collection[str] = ()
+    runbook_keys: Collection[str] = ()
+
+    def matches(self, condition: CertificateCondition) -> bool:
+        """Return True if a certificate's condition is one of the failures."""
+        return condition.cause in self.causes or condition.runbook_key in self.runbook_keys
+
+
 class Blockage(msgspec.Struct, frozen=True, kw_only=True):
     """The renewals that a problem stops: all renewals, or only the renewals that need one issuer or DNS setting."""
 
+    explains: Symptoms  # a stopped renewal that fails in this way is a consequence of the problem
     issuer: str = ""  # a healthy fallback CA takes over, unless `profile` is set
     profile: str | None = None  # of `issuer`
     dns_provider: str = ""
     dns_credentials: str = ""
     zones: tuple[str, ...] = ()  # of `dns_credentials`; an empty zone means all zones
-    works_until: float = ALREADY_BROKEN  # Unix seconds; for all renewals, or for a whole issuer
+    starts_at: datetime | None = None  # if renewals still work
+    is_forecast: bool = True  # if not, the blockage only explains failures that have happened
     stops_crls: bool = False
+
+    @property
+    def works_until(self) -> float:
+        """The start of the blockage, in Unix seconds."""
+        return self.starts_at.timestamp() if self.starts_at else ALREADY_BROKEN
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,7 +96,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     title: str = ""  # replaces the runbook entry's title
     detail: str = ""  # replaces the reason and the advice
 
-    group: str = ""  # problems with the same group have the same fix, and share an alert
+    group: str = ""  # problems with the same group have the same code and fix, and share an alert
     facts: object = None  # the rule's evidence, for `describe` and for linking causes
     describe: Callable[[Sequence[Problem], Reader], Alert] | None = None  # writes a group's text, instead of `code`
 

@@ -51,11 +51,12 @@ async def explain_outage(
 ) -> Alert:
     """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
     if outage.crl_issuer:
-        return explain_crl_outage(outage, active_alerts, sources.deps.clock.now())
+        alerts = [alert async for alert in CooperativeIterator(active_alerts)]
+        return explain_crl_outage(outage, alerts, sources.deps.clock.now())
     key = outage.obstacle
-    existing = next((alert for alert in active_alerts if alert.key == key), None)
-    if existing:
-        return existing
+    async for existing in CooperativeIterator(active_alerts):  # each text may be written on demand
+        if existing.key == key:
+            return existing
     reason = outage.reason
     if reason is None or outage.host:
         title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"

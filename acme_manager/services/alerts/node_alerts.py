@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.alerts.system import iter_dependency_blockages
 from acme_manager.services.state.tables import NodeAttribute
 
 _log = structlog.get_logger(__name__)
@@ -62,6 +63,8 @@ def _to_problem(alert: Alert) -> Problem:
         title=alert.title,
         detail=alert.detail,
         fix=Fix(alert.page, alert.action),
+        # The node that has the problem may not be the node that places the next order.
+        blocks=tuple(replace(blockage, is_forecast=False) for blockage in iter_dependency_blockages(alert.key)),
     )
 
 

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import attrs
 
-from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
 from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
+    NEVER,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, get_pause_end
 from acme_manager.domain.limits.ca_rate_limits import RenewalExemption
-from acme_manager.domain.problems.problem import ALREADY_BROKEN, Problem
+from acme_manager.domain.problems.problem import ALREADY_BROKEN, Blockage, Problem
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.system import (
     ACCOUNT_ALERT_PREFIX,
-    DNS_CREDENTIALS_ALERT_PREFIX,
     SystemAlertContext,
 )
 from acme_manager.services.catalogue.row import CatalogueRow
@@ -41,14 +41,13 @@ class RenewalBlockers:
 
     context: SystemAlertContext
     fetches: CertificateFetchLog
-    _of_issuers: Mapping[str, BlockerDeadlines]  # by issuer; includes blockers of all certificates
+    _of_issuers: Mapping[str, BlockerDeadlines]  # the expiry times of the dependencies of each issuer
     issuers_without_fallback: Collection[str]  # no healthy fallback CA
     pauses: Mapping[str, float]  # until when each issuer accepts no renewals
     _tokens: TokenIndex
     _horizon: float = attrs.field(eq=False)
     owners_with_expiring_tokens: Collection[str]
-    _of_choices: Mapping[tuple[str, str], str]  # alert keys, by profile or DNS provider
-    _failed_zones: Mapping[str, Collection[str]]  # by the name of DNS credentials; an empty zone means all zones
+    _blockages: BlockageIndex
 
     @classmethod
     def collect(
@@ -69,18 +68,12 @@ class RenewalBlockers:
             if budgets.get_limits(name).renewals_exempt is not RenewalExemption.ALL
         }
         deadlines = _list_expiry_times(context, without_fallback)
-        of_choices = dict[tuple[str, str], str]()
-        failed_zones = dict[str, Collection[str]]()
-        for problem in problems:
-            for blockage in problem.blocks:
-                if blockage.dns_credentials:
-                    failed_zones[blockage.dns_credentials] = set(blockage.zones)
-                elif blockage.dns_provider:
-                    of_choices["", blockage.dns_provider] = problem.key
-                elif blockage.profile is not None:
-                    of_choices[blockage.issuer, blockage.profile] = problem.key
-                elif blockage.issuer in deadlines:
-                    deadlines[blockage.issuer][problem.key] = blockage.works_until
+
+        def will_stop_renewals(blockage: Blockage) -> bool:
+            if blockage.issuer and blockage.profile is None and blockage.issuer not in without_fallback:
+                return False
+            return blockage.is_forecast
+
         return cls(
             context=context,
             fetches=fetches,
@@ -90,17 +83,15 @@ class RenewalBlockers:
             tokens=tokens,
             horizon=horizon,
             owners_with_expiring_tokens=tokens.list_owners_with_final_expiry_before(horizon),
-            of_choices=of_choices,
-            failed_zones=failed_zones,
+            blockages=BlockageIndex.collect(problems, context, will_stop_renewals),
         )
 
     @property
     def has_shared_blockers(self) -> bool:
         """Whether anything other than a token can block a certificate within the forecast's horizon."""
-        deadlines = (until for blockers in self._of_issuers.values() for until in blockers.values())
-        return bool(self.pauses or self._of_choices or self._failed_zones) or any(
-            until < self._horizon for until in deadlines
-        )
+        deadlines = [until for blockers in self._of_issuers.values() for until in blockers.values()]
+        deadlines += [blockage.works_until for _, blockage in self._blockages]
+        return bool(self.pauses) or any(until < self._horizon for until in deadlines)
 
     def find_deadlines(self, row: CatalogueRow) -> BlockerDeadlines:
         """Return the blockers of a certificate. A missing issuer is not a blocker, but a condition."""
@@ -109,29 +100,13 @@ class RenewalBlockers:
         blockers = self._of_issuers.get(issuer)
         if blockers is None:
             return {}
+        for key, blockage in self._blockages.iter_matches(certificate, issuer):
+            blockers = {**blockers, key: min(blockage.works_until, blockers.get(key, NEVER))}
         if certificate.owner in self.owners_with_expiring_tokens:
             blockers = {**blockers, **self._expiring_tokens_used_for(certificate)}
         if self.pauses.get(issuer, 0.0) >= row.expires:
             blockers = {**blockers, f"{RATE_LIMIT_ALERT_PREFIX}{issuer}": ALREADY_BROKEN}
-        if self._of_choices:
-            refused = (self._of_choices.get(chosen) for chosen in self._profile_and_dns_provider_keys(certificate))
-            blockers = {**blockers, **dict.fromkeys(filter(None, refused), ALREADY_BROKEN)}
-        if self._failed_zones:
-            failed = iter_failed_credentials_keys(self.context, certificate, self._failed_zones)
-            blockers = {**blockers, **dict.fromkeys(failed, ALREADY_BROKEN)}
         return blockers
-
-    def _profile_and_dns_provider_keys(self, certificate: Certificate) -> Iterator[tuple[str, str]]:
-        """Yield a certificate's lookup keys: (issuer, profile), then an empty string and the DNS provider."""
-        config = self.context.settings.config
-        issuer = certificate.next_issuer
-        yield issuer, "" if certificate.moved_to else certificate.profile
-        challenge = certificate.dns_challenge
-        if not (challenge or certificate.http_challenge) and issuer in config.issuers:
-            challenge = config.issuers[issuer].dns_challenge
-        _, name = split_challenge_type_and_provider(challenge)
-        credentials = config.dns_credentials.get(name)
-        yield "", name if credentials is None else credentials.provider
 
     def _expiring_tokens_used_for(self, certificate: Certificate) -> BlockerDeadlines:
         """Return the tokens with which clients last downloaded a certificate, if they finally expire soon."""
@@ -142,16 +117,6 @@ class RenewalBlockers:
             for by in latest.values()
         }
         return {by: expiry for by, expiry in expiries.items() if expiry is not None and expiry < self._horizon}
-
-
-def iter_failed_credentials_keys(
-    context: SystemAlertContext, certificate: Certificate, failed_zones: Mapping[str, Collection[str]]
-) -> Iterator[str]:
-    """Yield the alert keys of the failed DNS credentials that a certificate's renewal needs."""
-    for record_name, writers in context.renewability.evaluate(certificate).writers.items():
-        for name in writers[:1]:  # an order continues without the additional providers
-            if any(not zone or is_within_zone(record_name, zone) for zone in failed_zones.get(name, ())):
-                yield DNS_CREDENTIALS_ALERT_PREFIX + name
 
 
 def _list_expiry_times(context: SystemAlertContext, issuers: Iterable[str]) -> dict[str, dict[str, float]]:

@@ -66,9 +66,16 @@ class Rule:
         return problems
 
     def _validate(self, problem: Problem) -> None:
-        """Raise ValueError for a problem that has no text, or whose effect would not reach health."""
-        if not (problem.describe or problem.title or find_runbook_entry(problem.code)):
-            raise ValueError(f"the code '{problem.code}' has no entry in runbook.toml")
+        """Raise ValueError for a problem that can't be displayed, or whose effect would not reach health."""
+        if not (problem.describe or problem.title):
+            _validate_title(problem)
+        for time in (problem.since, problem.until, problem.outage_at, problem.escalated_at):
+            if time is not None and time.tzinfo is None:
+                raise ValueError(f"the time {time} has no time zone")
+        for blockage in problem.blocks:
+            for key in (*blockage.explains.causes, *blockage.explains.runbook_keys):
+                if find_runbook_entry(key) is None:
+                    raise ValueError(f"the symptom '{key}' has no entry in runbook.toml")
         if problem.blocks and self.effect is not Effect.BLOCKS_RENEWALS:
             raise ValueError("a rule that sets `blocks` needs Effect.BLOCKS_RENEWALS")
         if problem.affects and self.effect is not Effect.UNMANAGED_HEALTH:
@@ -76,3 +83,12 @@ class Rule:
         is_indexed = self.reasons is not None or isinstance(problem.facts, CertificateProblem)
         if problem.outage_at and not is_indexed and problem.subject.is_certificate:
             raise ValueError("a rule that reports the outage of a managed certificate needs `reasons`")
+
+
+def _validate_title(problem: Problem) -> None:
+    """Raise ValueError unless the names fit the runbook entry's title. Any names fit a title without placeholders."""
+    entry = find_runbook_entry(problem.code)
+    if entry is None:
+        raise ValueError(f"the code '{problem.code}' has no entry in runbook.toml")
+    if entry.placeholder_count not in {0, len(problem.names)}:
+        raise ValueError(f"the title '{entry.title}' needs {entry.placeholder_count} names, not {len(problem.names)}")

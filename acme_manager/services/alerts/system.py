@@ -13,20 +13,20 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES, ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Blockage, Fix, Problem
+from acme_manager.domain.problems.problem import Blockage, Fix, Problem, Symptoms
 from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import StorageUnavailable, WrongStorage
+from acme_manager.errors import HookFailed, StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
@@ -61,7 +61,11 @@ DNS_CREDENTIALS_ALERT_PREFIX = "failed DNS credentials "
 NO_LEADER_ALERT_KEY = "leader"
 _READ_ONLY_MESSAGE = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
 _ISSUANCE = Subject(visibility=Visibility.EVERYONE)
-_ALL_ISSUANCE = (Blockage(stops_crls=True),)
+_WITHOUT_LEADER = Blockage(explains=Symptoms(causes=("cluster",), runbook_keys=("late",)), stops_crls=True)
+_WITHOUT_STORAGE = Blockage(explains=Symptoms(causes=("storage", "cluster"), runbook_keys=("late",)), stops_crls=True)
+_CA_CERTIFICATE_FAILURES = Symptoms(causes=(PRIVATE_CA, "wrong_certificate", "order_held"))
+# The runbook entries of failures to write a TXT record. The CA's lookups and DNSSEC fail for other reasons.
+_DNS_WRITE_FAILURES = ("credentials", "unknown_zone", "dns", "DNS provider unavailable", "TSIG response", "TSIG clock")
 _CLUSTER = Subject(visibility=Visibility.PUBLIC)
 
 
@@ -110,7 +114,7 @@ def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
             key=key,
             code=error.runbook_key,
             subject=_ISSUANCE,
-            blocks=_ALL_ISSUANCE,
+            blocks=(_WITHOUT_STORAGE,),
             names=("This node",),
             reason=str(error),
             severity=Severity.BAD,
@@ -122,7 +126,7 @@ def _find_missing_leader(context: SystemAlertContext) -> Iterator[Problem]:
         key=NO_LEADER_ALERT_KEY,
         code=runbook_key,
         subject=_ISSUANCE,
-        blocks=_ALL_ISSUANCE,
+        blocks=(_WITHOUT_STORAGE if isinstance(error, StorageUnavailable) else _WITHOUT_LEADER,),
         reason=detail,
         severity=Severity.BAD,
         fix=Fix("cluster"),
@@ -144,7 +148,7 @@ def _find_unavailable_storage(context: SystemAlertContext) -> Iterator[Problem]:
             key="storage",
             code=runbook_key,
             subject=_ISSUANCE,
-            blocks=_ALL_ISSUANCE,
+            blocks=(_WITHOUT_STORAGE,),
             severity=Severity.BAD,
             title=get_runbook_entry("storage").title,
             reason=detail,
@@ -175,7 +179,7 @@ def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
             code = _issuer_runbook_key(context.settings.issuers.get(name), finding)
             summary = f"This issuer can't issue or renew certificates.{_describe_failover(context, name)}"
             reason = append_error(summary, format_as_sentence(finding.error))
-            outage = Blockage(issuer=name, stops_crls=True)
+            outage = Blockage(issuer=name, explains=Symptoms(causes=ISSUER_ALERT_CAUSES), stops_crls=True)
             yield problem(
                 key=ISSUER_ALERT_PREFIX + name, code=code, reason=reason, since=finding.since, blocks=(outage,)
             )
@@ -187,12 +191,13 @@ def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
 
 
 def _iter_warning_blockages(issuer: str, finding: IssuerHealth) -> Iterator[Blockage]:
-    if finding.ok and finding.chain_defect:
-        yield Blockage(issuer=issuer)
-    elif finding.ok and finding.own_end is not None:
-        yield Blockage(issuer=issuer, works_until=finding.own_end.timestamp())
-    for profile in finding.withdrawn:
-        yield Blockage(issuer=issuer, profile=profile)
+    whole_issuer = partial(Blockage, issuer=issuer, is_forecast=finding.ok)
+    if finding.chain_defect:
+        yield whole_issuer(explains=_CA_CERTIFICATE_FAILURES)
+    elif finding.own_end is not None:
+        yield whole_issuer(explains=_CA_CERTIFICATE_FAILURES, starts_at=finding.own_end)
+    for profile in finding.withdrawn:  # an order checks its profile before the CA can reject anything else
+        yield Blockage(issuer=issuer, profile=profile, explains=Symptoms(runbook_keys=("rejected",)))
 
 
 def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem]:
@@ -210,7 +215,13 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
             subject=Subject(ref=Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name), visibility=Visibility.PUBLIC),
             names=(name,),
             reason=reason,
-            blocks=(Blockage(dns_credentials=name, zones=tuple(failures)),),
+            blocks=(
+                Blockage(
+                    dns_credentials=name,
+                    zones=tuple(sorted(failures)),
+                    explains=Symptoms(runbook_keys=_DNS_WRITE_FAILURES),
+                ),
+            ),
             parts=tuple(failures) if can_store_parts else (),
             fix=_build_credentials_fix(context, name),
         )
@@ -331,9 +342,18 @@ def _find_failing_dependencies(context: SystemAlertContext) -> Iterator[Problem]
 
 def build_dependency_problem(part: str, error: str = "") -> Problem:
     """Return the problem of a part of `/ready`, which has failed or will expire."""
-    kind, _, name = part.partition(" ")
-    blocks = {"plugin": (Blockage(),), "dns": (Blockage(dns_provider=name),)}.get(kind, ()) if name else ()
+    _, _, name = part.partition(" ")
+    blocks = tuple(iter_dependency_blockages(part))
     return Problem(key=part, code=part, subject=_CLUSTER, names=(name,), reason=error, blocks=blocks)
+
+
+def iter_dependency_blockages(part: str) -> Iterator[Blockage]:
+    """Yield what the failure of a part of `/ready` stops."""
+    kind, _, name = part.partition(" ")
+    if name and kind == "plugin":
+        yield Blockage(explains=Symptoms(runbook_keys=(HookFailed.runbook_key,)))
+    elif name and kind == "dns":
+        yield Blockage(dns_provider=name, explains=Symptoms(runbook_keys=("configuration", *_DNS_WRITE_FAILURES)))
 
 
 def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
@@ -353,7 +373,7 @@ def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
                 since=run.succeeded if run.error else run.ended,
                 fix=Fix("cluster"),
                 group=f"workers {shared_cause}" if shared_cause else "",
-                blocks=(Blockage(),) if run.worker == "renewal" else (),
+                blocks=(Blockage(explains=Symptoms(runbook_keys=("late",))),) if run.worker == "renewal" else (),
                 notified_as=key,
                 facts=run,
                 describe=_describe_workers,
@@ -427,10 +447,11 @@ def find_log_warnings(context: SystemAlertContext) -> Iterator[Problem]:
     for text, warnings_by_node in warnings_by_text.items():
         last = max(warnings_by_node.values(), key=attrgetter("last"))
         runbook_key = last.row if last.row in load_runbook_entries() else "log"  # a later release may know more
+        names = (format_truncated_name_list(warnings_by_node), text)
         yield Problem(
             key=f"log {text}",
             code=runbook_key,
-            names=(format_truncated_name_list(warnings_by_node), text),
+            names=names[: get_runbook_entry(runbook_key).placeholder_count],
             reason=last.about,
             since=last.first,
             until=None if last.is_recurring else last.until,

@@ -30,12 +30,6 @@ class InstallationCauses:
         """Return the first key that has a problem."""
         return next((key for key in keys if key in self.problems), "")
 
-    def find_write_blocker(self, failure_cause: str, node: str = "") -> str:
-        """Return the problem behind an order or a worker that has failed with the cause `storage` or `cluster`."""
-        if failure_cause not in {_STORAGE, "cluster"}:
-            return ""
-        return self.find_active(f"storage of {node}", _STORAGE, NO_LEADER_ALERT_KEY)
-
     def find_cause(self, problem: Problem) -> str:
         """Return the cause of a problem of the installation."""
         if isinstance(problem.facts, WorkerRun):
@@ -55,7 +49,9 @@ class InstallationCauses:
     def _find_worker_cause(self, run: WorkerRun) -> str:
         if not run.error:
             return self.find_active(f"node {run.node}", f"storage of {run.node}")
-        blocker = self.find_write_blocker(run.cause, run.node)
+        if run.cause not in {_STORAGE, "cluster"}:
+            return ""
+        blocker = self.find_active(f"storage of {run.node}", _STORAGE, NO_LEADER_ALERT_KEY)
         if not blocker and run.cause == "cluster":
             return self.find_active(_UNREACHABLE_LEADER)
         return blocker

@@ -5,28 +5,23 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.dns.challenge import is_within_zone
-from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
+from acme_manager.domain.alerts.explanation import is_caused_by_issuer
 from acme_manager.domain.certificates.certificate import is_server_certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import BlockingSetting, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
-from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.causes.installation import InstallationCauses
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, iter_failed_credentials_keys
-from acme_manager.services.alerts.system import ACCOUNT_ALERT_PREFIX, NO_LEADER_ALERT_KEY
+from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 
 _MAX_RETRY_WAIT_DURING_OUTAGE = timedelta(minutes=15)
 _FAILED_ORDER_CODES = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
 _MISSING_CREDENTIALS_SYMPTOMS = frozenset({"unrenewable credentials", "no DNS credentials", "configuration"})
-# The runbook entries of failures to write a TXT record. The CA's lookups and DNSSEC fail for other reasons.
-_DNS_WRITE_FAILURES = frozenset(
-    {"credentials", "unknown_zone", "dns", "DNS provider unavailable", "TSIG response", "TSIG clock"}
-)
 
 
 class OrderCauses:
@@ -37,10 +32,8 @@ class OrderCauses:
         self._now = state.now
         self._context = state.sources.context
         self._cluster_state = state.sources.deps.state
-        self._failed_zones = self._context.dns_status.find_blocking_failures()
+        self._blockages = BlockageIndex.collect(installation.problems.values(), self._context)
         self._findings = self._context.issuer_findings.all()
-        self._unusable_providers = {key for key in installation.problems if key.startswith("dns ")}
-        self._unusable_hooks = [key for key in installation.problems if key.startswith("plugin ")]
         self._losses = CertificateLosses(state.sources.deps, LossKind.DNS_CREDENTIALS)
         self._lost_credentials = {
             certificate_key: problem.key
@@ -53,7 +46,7 @@ class OrderCauses:
         """Return the key of the problem that causes a certificate's problem; empty if none is known."""
         if case.condition.code in URGENT_REPLACEMENT_CODES:  # a failed replacement has not caused a revocation
             return ""
-        cause = self._find_failure_cause(case) if case.condition.cause else self._find_delay_cause(case)
+        cause = self._find_blocking_problem(case) or self._find_individual_cause(case)
         if not cause and self._lost_credentials and self._lacks_credentials(case):
             name = self._losses.get_lost_credentials(case.about) or case.about.dns_challenge
             cause = self._installation.find_active(f"lost credentials {name}")
@@ -107,49 +100,28 @@ class OrderCauses:
         blocker = self._context.renewability.evaluate(case.about).blocker
         return blocker is not None and blocker.setting is BlockingSetting.DNS_CREDENTIALS
 
-    def _find_failure_cause(self, case: CertificateProblem) -> str:
+    def _find_blocking_problem(self, case: CertificateProblem) -> str:
         condition = case.condition
-        if is_caused_by_issuer(condition):
-            return self._installation.find_active(ISSUER_ALERT_PREFIX + case.issuer) or self._find_issuer_warning(case)
-        if condition.cause == "hook":
-            _, _, error = condition.error.partition("hook failed: ")  # a hook that rejects an order works
-            return next((key for key in self._unusable_hooks if f"'{key.partition(' ')[2]}'" in error), "")
+        if condition.code is ConditionCode.EXPIRED and not condition.cause:
+            return ""  # the expiry may be much older than the present problem, which must not hide the outage
+        matches = self._blockages.iter_matches(case.about, case.issuer)
+        return next((key for key, blockage in matches if blockage.explains.matches(condition)), "")
+
+    def _find_individual_cause(self, case: CertificateProblem) -> str:
+        """Return a cause that selects single certificates: a rate limit, lost credentials or a bulk operation."""
+        condition = case.condition
         if condition.cause == "rate_limit":
             return self._find_rate_limit(case)
         if condition.cause in {"challenge", "response"} or condition.runbook_key == "no DNS credentials":
             return self._lost_credentials.get(case.id.key, "")
-        return (
-            self._installation.find_write_blocker(condition.cause)
-            or self._find_unusable_provider(case)
-            or self._find_failed_credentials(case)
-            or self._find_issuer_warning(case)
-        )
-
-    def _find_delay_cause(self, case: CertificateProblem) -> str:
-        condition = case.condition
+        if condition.cause:
+            return ""
         if condition.code is ConditionCode.HELD:
-            reason = self._cluster_state.bulk_requirements_for(case.about).hold_reason
-            keys = (f"operation {operation.id}" for operation in self._cluster_state.open_operations)
-            return self._installation.find_active(*(key for key in keys if f"{key} " in reason))
-        # An expiry may be much older than the present failure, which must not hide the outage.
-        if condition.runbook_key == "late" and condition.code is not ConditionCode.EXPIRED:
-            return self._installation.find_active("storage", NO_LEADER_ALERT_KEY, "worker renewal")
+            operation_id = self._cluster_state.bulk_requirements_for(case.about).held_by
+            return self._installation.find_active(f"operation {operation_id}")
         if condition.code is ConditionCode.WAITING and self._cluster_state.get_renewal_state(case.about).waits_for:
             return self._find_rate_limit(case)
-        return self._find_issuer_warning(case)
-
-    def _find_issuer_warning(self, case: CertificateProblem) -> str:
-        finding = self._findings.get(case.issuer)
-        if finding is None:
-            return ""
-        condition = case.condition
-        if condition.cause in {PRIVATE_CA, "wrong_certificate", "order_held"}:
-            is_explained = bool(finding.chain_defect or finding.own_end)
-        elif condition.cause in {"rejected", "configuration"}:
-            is_explained = case.about.profile in finding.withdrawn and "profile" in condition.error.lower()
-        else:
-            is_explained = bool(finding.chain_defect) and finding.chain_defect in condition.sentence
-        return self._installation.find_active(ACCOUNT_ALERT_PREFIX + case.issuer) if is_explained else ""
+        return ""
 
     def _find_rate_limit(self, case: CertificateProblem) -> str:
         problem = self._installation.problems.get(RATE_LIMIT_ALERT_PREFIX + case.issuer)
@@ -161,19 +133,6 @@ class OrderCauses:
         domains = [level.about for level in exhausted if level.kind is RateLimitKind.DOMAIN]
         names = [identifier.value for identifier in case.about.identifiers]
         return problem.key if any(is_within_zone(name, domain) for name in names for domain in domains) else ""
-
-    def _find_failed_credentials(self, case: CertificateProblem) -> str:
-        if not self._failed_zones or case.condition.runbook_key not in _DNS_WRITE_FAILURES:
-            return ""
-        return next(iter_failed_credentials_keys(self._context, case.about, self._failed_zones), "")
-
-    def _find_unusable_provider(self, case: CertificateProblem) -> str:
-        if not self._unusable_providers or case.condition.runbook_key not in {"configuration", *_DNS_WRITE_FAILURES}:
-            return ""
-        credentials = self._context.settings.config.dns_credentials
-        providers = [credentials[name].provider for name in self._list_credentials(case)]
-        providers.append(self._context.renewability.evaluate(case.about).dns_provider)
-        return self._installation.find_active(*(f"dns {provider}" for provider in providers))
 
     def _list_credentials(self, case: CertificateProblem) -> list[str]:
         """Return the names of the DNS credentials without which the certificate's order fails."""

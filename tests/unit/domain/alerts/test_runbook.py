@@ -50,6 +50,7 @@ UNTESTED = {
     "deploying after expiry": "it resolves automatically",
     "missing chain": "test_health_agreement.py raises and ends this alert with the reports of a simulated agent",
     "shared name": "tests/unit/web/certificates/test_shared_names.py covers it",
+    "hook failed": "tests/unit/services/alerts/test_causes.py lists it below the alert of the plugin",
     "overloaded": "it needs a machine without CPU time",
     "config differs": "only Prometheus compares whole files",
     "locked out": "nobody can open a page",
@@ -136,3 +137,8 @@ def test_every_key_in_the_code_has_an_entry():
     keys = set(re.findall(r'\b(?:alerted_as=|runbook_key ?= ?)"([^"]+)"', code))
     assert len(keys) > 10
     assert keys <= load_runbook_entries().keys()
+
+
+def test_advice_for_users_declares_whether_it_says_who_can_fix_the_cause():
+    for key, entry in load_runbook_entries().items():
+        assert entry.omits_who_can_fix == bool(entry.user_advice and "administrator" not in entry.user_advice), key

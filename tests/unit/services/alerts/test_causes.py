@@ -18,9 +18,10 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     ServedCertificateProbe,
 )
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.errors import IssuerUnavailable, StorageUnavailable
+from acme_manager.errors import HookFailed, IssuerUnavailable, StorageUnavailable
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.hierarchy import to_pem
 from tests.unit.api.issuer_settings import CA, DNS, send
@@ -35,7 +36,15 @@ DAY = timedelta(days=1)
 
 
 def publish(
-    api: Api, domain: str, cause: str = "", *, days_left: float = 20, serial: str = "", error: str = "refused", **fields
+    api: Api,
+    domain: str,
+    cause: str = "",
+    *,
+    days_left: float = 20,
+    serial: str = "",
+    error: str = "refused",
+    runbook_key: str = "",
+    **fields,
 ) -> None:
     serial = serial or domain.encode().hex()
     certificate = Certificate(
@@ -50,7 +59,9 @@ def publish(
     )
     api.world.state.publish_certificate(certificate)
     if cause:
-        failure = RenewalState(leaf=serial, noted_at=NOW, retry_at=NOW + DAY, failures=3, error=error, cause=cause)
+        failure = RenewalState(
+            leaf=serial, noted_at=NOW, retry_at=NOW + DAY, failures=3, error=error, cause=cause, runbook_key=runbook_key
+        )
         api.world.state.publish_renewal_state(certificate.key, failure)
 
 
@@ -143,7 +154,7 @@ async def test_unusable_plugins_explain_only_the_orders_that_need_them() -> None
         await send(api, "PUT /dns/credentials/corp", 201, DNS | {"zones": ["dns.test"]})
         await api.services.health.dependencies.run_probe(check_plugins)
         publish(api, "dns.test", "dns", dns_challenge="corp")
-        publish(api, "hook.test", "hook", error="a pre-issuance hook failed: plugin 'policy' was not run")
+        publish(api, "hook.test", "hook", runbook_key=classify_issuance_error(HookFailed("any text")).runbook_key)
         publish(api, "rejected.test", "hook", error="the pre-issuance hook 'policy' rejected the order")
         expected = [["dns rfc2136", "dns.test"], ["plugin policy", "hook.test"], ["rejected.test"]]
         assert await list_subjects(api) == expected

@@ -13,7 +13,7 @@ from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
-from acme_manager.domain.problems.problem import Blockage, Problem
+from acme_manager.domain.problems.problem import Blockage, Problem, Symptoms
 from acme_manager.domain.problems.visibility import Reader, Subject, can_see
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import IssuerUnavailable
@@ -47,7 +47,7 @@ async def test_blocking_problem_sets_the_status_and_alerts_the_owner(monkeypatch
     found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
     async with open_site(monkeypatch) as site:
         publish_certificate(site, "alice", "a.test", 45)
-        found.append(replace(PROBLEM, blocks=(Blockage(issuer="test"),)))
+        found.append(replace(PROBLEM, blocks=(Blockage(issuer="test", explains=Symptoms()),)))
         (row,) = await site.call("GET", "health", "alice")
         (alert,) = await site.call("GET", "alerts", "alice")
         assert (alert["title"], alert["outage_at"]) == ("Renewal blocked: a.test", row["health"]["outage_at"])
@@ -106,7 +106,10 @@ async def test_faulty_rule_is_reported_and_neither_hides_nor_resolves_alerts(mon
         for faulty in (
             None,
             replace(PROBLEM, code="bakup"),
-            replace(PROBLEM, blocks=(Blockage(),)),
+            replace(PROBLEM, code="node"),
+            replace(PROBLEM, code="node", names=("a", "b")),
+            replace(PROBLEM, outage_at=NOW.replace(tzinfo=None)),
+            replace(PROBLEM, blocks=(Blockage(explains=Symptoms()),)),
             replace(PROBLEM, affects=[AFFECTED]),
             replace(PROBLEM, subject=CERTIFICATE, outage_at=NOW),
         ):
@@ -164,7 +167,7 @@ async def test_anonymous_viewer_gets_no_key_of_a_hidden_obstacle(monkeypatch):
     found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
     async with open_site(monkeypatch) as site:
         publish_certificate(site, "alice", "a.test", 45)
-        found.append(replace(PROBLEM, key="secret-key", blocks=(Blockage(),)))
+        found.append(replace(PROBLEM, key="secret-key", blocks=(Blockage(explains=Symptoms()),)))
         enable_public_read(site.api.services.settings)
         for page in ("", "health", "certificates", "find?q=a.test"):
             response = await site.api.client.get(f"/ui/{page}", headers={"Accept": "application/json"})
@@ -199,3 +202,34 @@ async def test_predicted_outage_is_the_same_in_totals_health_forecast_and_alerts
             assert (reason["outage_at"], reason["message"]) == (forecast["until"], f"{forecast['reason']}.")
             assert [alert["outage_at"] for alert in alerts] == ([reason["outage_at"]] if has_alert else [])
             assert (cause in f"{rows} {alerts}") == (reader == ADMINISTRATORS)
+
+
+async def test_blockage_explains_only_its_symptoms_and_only_for_the_renewals_that_it_stops(monkeypatch):
+    found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
+    async with open_site(monkeypatch) as site:
+        publish_certificate(site, "alice", "a.test", 20, "ca_unavailable")
+        for issuer, cause, count in (("test", "ca_unavailable", 1), ("test", "caa", 2), ("other", "ca_unavailable", 2)):
+            found[:] = [replace(PROBLEM, blocks=(Blockage(issuer=issuer, explains=Symptoms(causes=(cause,))),))]
+            assert len(await site.call("GET", "alerts")) == count
+        found[:] = [replace(PROBLEM, blocks=(Blockage(explains=Symptoms(causes=("misspelled",))),))]
+        assert "Alerts about tests may be missing" in str(await site.call("GET", "alerts"))
+
+
+@pytest.mark.parametrize("code", ["node", ""])
+async def test_faulty_text_stops_neither_the_list_nor_notifications(code, monkeypatch):
+    found = add_rule(monkeypatch)
+    async with open_site(monkeypatch) as site:
+        found.append(replace(PROBLEM, code=code, describe=lambda _problems, _reader: 1 / 0))
+        publish_certificate(site, "alice", "a.test", -1, "caa")
+        expired, faulty = await site.call("GET", "alerts")
+        assert expired["title"] == "Expired: a.test"
+        assert "internal error (ZeroDivisionError)" in faulty["detail"]
+        assert await list_notifications(site) == [*[(ADMINISTRATORS, "problem")] * 2, ("alice", "problem")]
+
+
+async def test_group_lists_each_reason_once(monkeypatch):
+    found = add_rule(monkeypatch)
+    async with open_site(monkeypatch) as site:
+        found += [replace(PROBLEM, key=str(number), group="all", reason=f"error {number // 2}") for number in range(24)]
+        (alert,) = await site.call("GET", "alerts")
+        assert "Error 8. Error 9. Further reasons: 2." in str(alert)
