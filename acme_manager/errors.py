@@ -253,6 +253,16 @@ class NotAuthenticated(AccessDenied):
     """The caller could not be identified."""
 
 
+class UserSuspended(NotAuthenticated):
+    """An invited user has sent the correct API key, but a restore has ended that key."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "your API key no longer works, because the server was restored from a backup: ask an administrator for a "
+            "new invitation link"
+        )
+
+
 class LoginFailed(NotAuthenticated):
     """The OpenID Connect provider did not authenticate anyone, or its response can't be trusted."""
 

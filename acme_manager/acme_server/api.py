@@ -20,9 +20,10 @@ from acme_manager.actions.access.acme_accounts import (
     list_acme_accounts_using_token,
     list_active_acme_accounts,
 )
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference, format_optional_time
 from acme_manager.domain.access.approval import parse_decision_reason
-from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
+from acme_manager.domain.access.origin import CreatorRole, Person
 from acme_manager.domain.access.token import Token, remove_issuer_grants
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.cluster import formats
@@ -73,7 +74,9 @@ async def make_acme_key(token_id: str) -> Response:
     The credentials change when the token's secret is replaced. Registered accounts keep working until the token is
     revoked or expires, or until a rotation ends them.
     """
-    return json_response(await get_eab_credentials(_authorize_token_access(token_id)))
+    token = _authorize_token_access(token_id)
+    manager = None if has_bearer_authorization() else Viewer.from_api_key(require_api_key())
+    return json_response(await get_eab_credentials(token, manager))
 
 
 class TokenAccountResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,13 +129,24 @@ async def list_active_token_acme_accounts(token_id: str) -> Response:
     )
 
 
-def _choose_eab_key_id(token: Token, recipient: CredentialOrigin | None) -> EabKeyId:
-    """Return the key ID that names an SSO user who does not hold the token's secret. Raises Conflict."""
-    if recipient is None or not recipient.sso_user or recipient == token.origin:
+def _choose_eab_key_id(token: Token, manager: Viewer | None) -> EabKeyId:
+    """Return the key ID that names a user who does not hold the token's secret. Raises Conflict."""
+    if manager is None or manager.origin == token.origin:
         return EabKeyId(token.id)
-    if current_services().access.tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-        revision = current_services().access.offboarding.users.get_revision(recipient.sso_user)
-        return EabKeyId(token.id, recipient.sso_user, recipient.role, revision)
+    access = current_services().access
+    recipient = manager.origin
+    login = manager.login
+    if login is not None and login.user_id:
+        person = Person(manager.purpose, has_api_key=True)
+        revision = access.users.directory.get_eab_revision(person)
+        if revision is None or not access.sessions.is_credential_still_valid(login):
+            raise Conflict("you can't get EAB credentials, because your access has just been changed: log in again")
+        return EabKeyId(token.id, person, recipient.role, revision)
+    if not recipient.sso_user:
+        return EabKeyId(token.id)
+    if access.tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+        revision = access.offboarding.users.get_revision(recipient.sso_user)
+        return EabKeyId(token.id, Person(recipient.sso_user), recipient.role, revision)
     if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
         raise Conflict(
             "a team member can't get the EAB credentials of this token while some nodes run an older release: create "
@@ -141,14 +155,14 @@ def _choose_eab_key_id(token: Token, recipient: CredentialOrigin | None) -> EabK
     return EabKeyId(token.id)
 
 
-async def get_eab_credentials(token: Token, recipient: CredentialOrigin | None = None) -> AcmeKeyResponse:
-    """Return a token's EAB credentials and directory URLs, for its holder or for a `recipient` who manages the token.
+async def get_eab_credentials(token: Token, manager: Viewer | None) -> AcmeKeyResponse:
+    """Return a token's EAB credentials and directory URLs, for its holder or for a `manager` of the token.
 
     Raises NotFound, InvalidRequest, Conflict, StorageUnavailable.
     """
     acme = current_acme_server()
-    credentials = await acme.master_secret.get_eab_credentials(token, _choose_eab_key_id(token, recipient))
-    if recipient is not None and recipient.role is CreatorRole.MEMBER:
+    credentials = await acme.master_secret.get_eab_credentials(token, _choose_eab_key_id(token, manager))
+    if manager is not None and manager.origin.role is CreatorRole.MEMBER:
         token = remove_issuer_grants(token)
     if not token.has_eab_credentials:
         raise InvalidRequest(

@@ -1,7 +1,7 @@
-"""The key ID of EAB credentials, which names the token and the SSO user who obtained the credentials.
+"""The key ID of EAB credentials, which names the token and the SSO user or invited user who obtained the credentials.
 
 The HMAC key is derived from the key ID. So an account learns its origin at registration, although no EAB credentials
-are stored. Credentials that were obtained with the token itself or with an admin API key have the token's ID alone.
+are stored. Credentials that were obtained with the token itself or with a configured key have the token's ID alone.
 """
 
 from __future__ import annotations
@@ -10,23 +10,25 @@ import re
 
 import msgspec
 
-from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX, CreatorRole, CredentialOrigin
+from acme_manager.domain.access.origin import API_KEY_ACTOR, CreatorRole, CredentialOrigin, Person
 from acme_manager.domain.access.token import Token
 
 _LETTER_BY_ROLE = {CreatorRole.ADMINISTRATOR: "a", CreatorRole.MEMBER: "m"}
+_INVITED_USER_LETTER = "u"  # always an administrator
 _PERSONAL_KEY_ID = re.compile(
-    r"(?P<token_id>.+)_by_(?P<role>[am])(?P<user>(?:[0-9a-f]{2})+)(?:_r(?P<revision>[0-9]{1,9}))?"
+    r"(?P<token_id>.+)_by_(?P<role>[amu])(?P<user>(?:[0-9a-f]{2})+)(?:_r(?P<revision>[0-9]{1,17}))?"
 )
 
 
 class EabKeyId(msgspec.Struct, frozen=True):
-    """A parsed key ID. Without `sso_user`, the credentials belong to the holder of the token's secret.
+    """A parsed key ID. Without `person`, the credentials belong to the holder of the token's secret.
 
-    `user_revision` changes with each offboarding and readmission, so that earlier credentials never work again.
+    `user_revision` changes with each offboarding and readmission, and with the key or role of an invited user, so that
+    earlier credentials never work again.
     """
 
     token_id: str
-    sso_user: str = ""
+    person: Person | None = None
     role: CreatorRole = CreatorRole.ADMINISTRATOR
     user_revision: int = 0
 
@@ -36,24 +38,28 @@ class EabKeyId(msgspec.Struct, frozen=True):
         match = _PERSONAL_KEY_ID.fullmatch(text)
         if match is None:
             return cls(text)
-        role = next(role for role, letter in _LETTER_BY_ROLE.items() if letter == match["role"])
-        sso_user = bytes.fromhex(match["user"]).decode(errors="replace")
-        return cls(match["token_id"], sso_user, role, int(match["revision"] or 0))
+        role = CreatorRole.MEMBER if match["role"] == _LETTER_BY_ROLE[CreatorRole.MEMBER] else CreatorRole.ADMINISTRATOR
+        name = bytes.fromhex(match["user"]).decode(errors="replace")
+        person = Person(name, has_api_key=match["role"] == _INVITED_USER_LETTER)
+        return cls(match["token_id"], person, role, int(match["revision"] or 0))
 
     @property
     def text(self) -> str:
         """The key ID as clients send it."""
-        if not self.sso_user:
+        if self.person is None:
             return self.token_id
         revision_suffix = f"_r{self.user_revision}" if self.user_revision else ""
-        return f"{self.token_id}_by_{_LETTER_BY_ROLE[self.role]}{self.sso_user.encode().hex()}{revision_suffix}"
+        letter = _INVITED_USER_LETTER if self.person.has_api_key else _LETTER_BY_ROLE[self.role]
+        return f"{self.token_id}_by_{letter}{self.person.name.encode().hex()}{revision_suffix}"
 
     def get_account_origin(self, token: Token) -> CredentialOrigin:
         """Return the origin of the accounts that register with these credentials."""
-        if not self.sso_user:
+        if self.person is None:
             origin = token.origin
         elif self.role is CreatorRole.MEMBER:
-            origin = CredentialOrigin.for_member(self.sso_user, token.username)
+            origin = CredentialOrigin.for_member(self.person.name, token.username)
+        elif self.person.has_api_key:
+            origin = CredentialOrigin.for_administrator(API_KEY_ACTOR, self.person.name)
         else:
-            origin = CredentialOrigin.for_administrator(SSO_ACTOR_PREFIX + self.sso_user)
+            origin = CredentialOrigin.for_administrator(self.person.actor_name)
         return origin.with_parent(f"token {token.id}")

@@ -156,14 +156,27 @@ class AcmeAccountActions:
             raise AcmeProblem(
                 "malformed", "the external account binding must contain the same account key that signs the request"
             )
-        if key_id.sso_user and self.server.users.is_unreadable(key_id.sso_user):
-            raise AcmeProblem("unauthorized", describe_unreadable_offboarding(key_id.sso_user))
-        if key_id.sso_user and key_id.user_revision != self.server.users.get_revision(key_id.sso_user):
+        self._require_current_recipient(key_id)
+        return token, key_id.get_account_origin(token)
+
+    def _require_current_recipient(self, key_id: EabKeyId) -> None:
+        """Raise AcmeProblem if EAB credentials have ended with the access of the user who obtained them."""
+        person = key_id.person
+        if person is None:
+            return
+        if person.has_api_key:
+            revision = self.server.invited_users.get_eab_revision(person)
+            event = "was removed or suspended, or got another key or role"
+        elif self.server.users.is_unreadable(person.name):
+            raise AcmeProblem("unauthorized", describe_unreadable_offboarding(person.name))
+        else:
+            revision = self.server.users.get_revision(person.name)
+            event = "was offboarded"
+        if key_id.user_revision != revision:
             raise AcmeProblem(
                 "unauthorized",
-                "these EAB credentials ended when the user who obtained them was offboarded: get new EAB credentials",
+                f"these EAB credentials ended when the user who obtained them {event}: get new EAB credentials",
             )
-        return token, key_id.get_account_origin(token)
 
     async def update_account(self, request: VerifiedAcmeRequest) -> AcmeAccount:
         """Change the contacts of an account, or deactivate it. Raises AcmeProblem."""

@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -31,7 +32,7 @@ from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_go_duration
-from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
+from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
 from acme_manager.setup.files import write_config_file_atomically
@@ -42,6 +43,7 @@ from acme_manager.util.files import read_text_file
 
 _PROGRAM = "acme-manager-server api-key"
 _RELOAD_DELAY_TEXT = "within 30 seconds"  # -check-config-interval
+_USERS_READ_TIMEOUT_SECONDS = 3.0
 _OFFLINE_ADVICE = ". To rotate the key only in this node's config.yml, without overlap, add -offline"
 
 
@@ -116,6 +118,8 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
     else:
         purpose = purpose or config.contact or "administrator"
         _require_unused_purpose(purpose, admin_keys if flags.new else ())
+        if not flags.offline:
+            _reject_name_of_invited_user(config, purpose)
         edit = separate_secrets(
             text, add_api_key_to_config(text, new_hash, purpose, read_only=flags.read_only), places.config_dir
         )
@@ -253,6 +257,32 @@ def _require_unused_purpose(purpose: str, existing_keys: Sequence[ApiKey]) -> No
         raise Conflict(
             f"{purpose} already has an API key: omit -new to rotate it, or choose another name for the new key"
         )
+
+
+def _reject_name_of_invited_user(config: Config, purpose: str) -> None:
+    """Raise Conflict if a user has the name. A key can still be created without storage, to regain access."""
+    names = trio.run(_read_user_names, config)
+    if names is None:
+        print(f"Storage can't be read. Check that no invited user is named {purpose}: acme-manager user list")
+    elif purpose.casefold() in map(str.casefold, names):
+        raise Conflict(
+            f"an invited user already has the name '{purpose}': run '{_PROGRAM} NAME -new' with another name"
+        )
+
+
+async def _read_user_names(config: Config) -> list[str] | None:
+    """Return the names of the invited users, or None if storage can't be read."""
+    from prometheus_client import CollectorRegistry
+
+    from acme_manager.services.access.users import USERS
+    from acme_manager.services.collections.stored import StoredCollection
+    from acme_manager.storage.vault import open_vault
+
+    with trio.move_on_after(_USERS_READ_TIMEOUT_SECONDS), suppress(AcmeManagerError, OSError):
+        async with open_vault(config.vault, CollectorRegistry()) as storage:
+            users = await StoredCollection(USERS, storage, config.vault.certificate_prefix).read_all_or_skip()
+            return [user.name for user in users.values()]
+    return None
 
 
 def _find_key_by_purpose(keys: Sequence[ApiKey], purpose: str) -> ApiKey:

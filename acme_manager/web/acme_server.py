@@ -104,7 +104,7 @@ async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
     """Show a token's EAB credentials to those who manage the token, or to a viewer who logged in with it."""
     token = _get_token_for_eab(viewer, form["id"])
     current_request().set_audit_subject(token)
-    credentials = await get_eab_credentials(token, viewer.origin if viewer.can_manage_tokens() else None)
+    credentials = await get_eab_credentials(token, viewer if viewer.can_manage_tokens() else None)
     name = suggest_example_domain(token.domains)
     client_guides = [
         guide.fill_placeholders(

@@ -21,7 +21,7 @@ from acme_manager.http_server.requests.auth import (
     require_api_key,
 )
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.access.users import get_key_user_id
+from acme_manager.services.access.users import get_key_user_id, get_login_credential
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -76,7 +76,7 @@ class Viewer:
         """The session, or a stand-in for the API key in the request, with which the access can be checked later."""
         if self.api_key is None:
             return self.session
-        login = build_api_key_login(self.api_key.hash, current_services().clock.now())
+        login = build_api_key_login(get_login_credential(self.api_key), current_services().clock.now())
         return replace(login, admin=self.admin, auditor=self.auditor, user_id=get_key_user_id(self.api_key))
 
     @property

@@ -181,10 +181,22 @@ def review_restore(session: Session, complete: bool, yes: bool) -> None:
         objects=[
             *(f"Keep the token {token['id']}" for token in review["tokens"]),
             *(f"Release {key}" for key in review["held_certificates"]),
+            *(f"Keep the user {name} suspended" for name in review.get("suspended_users", ())),
         ],
     )
     session.admin_client.post("/restore-review/complete")
     session.print_result(review, "Completed the review of the restore.")
+    _print_suspended_users(review)
+
+
+def _print_suspended_users(review: JsonObject) -> None:
+    names = review.get("suspended_users")  # earlier servers don't send the field
+    if names:
+        print_note(
+            f"The restore has suspended these users, and made them viewers: {', '.join(names)}. Remove the users who "
+            "have left. For the others, run 'acme-manager user reinvite NAME', and for administrators also "
+            "'acme-manager user update NAME --role administrator'."
+        )
 
 
 def _print_restore_review(review: JsonObject) -> None:
@@ -213,6 +225,7 @@ def _print_restore_review(review: JsonObject) -> None:
         [{"serial": serial} for serial in review["unknown_serials"]],
         {"Serial number": "serial"},
     )
+    _print_suspended_users(review)
     print_note(
         "Repeat every change since the backup, starting with revocations and token rotations. Repeat edits of "
         "certificates before you renew them. Where changes are unknown, lost entries are not listed. "

@@ -167,6 +167,10 @@ def offboard_user(session: Session, /, name: str, key_holder: bool, yes: bool, *
     client = session.admin_client
     person = {"api_key" if key_holder else "user": name}
     review = client.get("/access-review", person)
+    if not key_holder and name.casefold() in map(str.casefold, review.get("related_users", ())):
+        print_note(
+            f'This is about the SSO user {name}. For the invited user, run: acme-manager user remove "{name}"', "yellow"
+        )
     if session.is_dry_run:
         session.print_details(review, print_access_review)
         print_note("Nothing was changed.")

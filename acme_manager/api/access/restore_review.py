@@ -41,6 +41,7 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The open review of a restore.
 
     `teams` are up to 100 deleted teams that a snapshot has brought back under running nodes.
+    `suspended_users` were made viewers by the restore, and need new invitation links, also after the review.
     `held_certificates` were revoked after the backup. Their names get no new certificate until the review is complete.
     `unknown_serials` has the serial numbers of up to 100 revoked certificates that the backup lacks. Their keys can't
     be blocked. If there are any, tokens from before the restore get no new names from a private CA until then.
@@ -50,6 +51,7 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     restored_at: str
     tokens: list[RestoredTokenResponse]
     teams: list[str]
+    suspended_users: list[str]
     held_certificates: list[str]
     unknown_serials: list[str]
     entries: list[RestoredEntries]
@@ -80,6 +82,7 @@ async def show_restore_review() -> Response:
         restored_at=format_rfc3339(review.restored_at),
         tokens=tokens,
         teams=list(review.teams),
+        suspended_users=services.access.restore_reviews.list_suspended_users(),
         held_certificates=services.access.restore_reviews.list_held_certificates(),
         unknown_serials=list(review.unknown_serials),
         entries=await services.access.restore_reviews.list_restored_entries(review),

@@ -15,7 +15,15 @@ from quart import Response
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.token import Scope, Token, decode_bearer_token
 from acme_manager.domain.audit.actions import DENIED_READ_ACTION, WRONG_API_KEY_ACTION
-from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
+from acme_manager.errors import (
+    Conflict,
+    MissingScope,
+    NotAuthenticated,
+    RateLimited,
+    ReadOnlyRole,
+    Unavailable,
+    UserSuspended,
+)
 from acme_manager.http_server.listener.capacity import acquire_request_slot
 from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
 from acme_manager.http_server.requests.request import (
@@ -243,9 +251,11 @@ def authenticate_api_key(header: str) -> ApiKey:
     source = get_throttling_source()
     try:
         api_key = current_services().access.tokens.authenticate_api_key(decode_utf8_header(header))
-    except NotAuthenticated:
+    except NotAuthenticated as error:
         if current_request().method in _READ_METHODS:  # writes are recorded in the audit log anyway
             current_request().audit_action = WRONG_API_KEY_ACTION
+        if isinstance(error, UserSuspended):  # the key was not guessed
+            raise
         now = trio.current_time()
         wait_seconds = throttle.compute_wait_seconds(*source, now)
         if wait_seconds > 0:

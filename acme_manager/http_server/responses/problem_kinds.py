@@ -86,6 +86,9 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "Log in. If your token has expired or was revoked, ask an administrator for a new token.",
         "Send an API token as `Authorization: Bearer <token>`, or an admin API key as `X-API-Key: <key>`.",
     ),
+    errors.UserSuspended: HttpProblemKind(
+        401, "user-suspended", "A restore has ended your API key", "Open a new invitation link to get a new API key."
+    ),
     errors.LoginFailed: _build_problem_kind_from_runbook(401, "login-failed", "login"),
     errors.LoginDenied: HttpProblemKind(
         403,

@@ -26,6 +26,7 @@ from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.access.user_management import ActingAdministrator, UserManagement
+from acme_manager.services.access.users import User
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.collections.declaration import Declaration, Retention
@@ -122,6 +123,12 @@ class Offboarding:
         valid_keys = self.deps.context.settings.valid_api_keys(self.deps.clock.now())
         return person.has_api_key and any(key.purpose.casefold() == person.name.casefold() for key in valid_keys)
 
+    def find_invited_namesake(self, person: Person) -> User | None:
+        """Return the invited user who has the name of an SSO user."""
+        if person.has_api_key:
+            return None
+        return self.invited_users.directory.find_actor(Person(person.name, has_api_key=True).actor_name)
+
     async def offboard(self, request: OffboardingRequest, record: AuditRecorder) -> OffboardingResult:
         """Offboard a person. Raises InvalidRequest, NotFound and Conflict before any change, and storage errors."""
         person = request.person
@@ -189,13 +196,25 @@ class Offboarding:
         person = request.person
         if person.has_obtained(request.successor):
             raise Conflict("you can't offboard yourself: ask another administrator")
-        if self.has_valid_api_key(person) and review.user is None:
+        if self.has_valid_api_key(person) and review.user is not None:
+            raise Conflict(
+                f"nothing was changed, because an admin API key in config.yml also has the name '{person.name}': "
+                "remove that key or change its 'purpose' on every node first. To revoke the user's key now, run: "
+                f'acme-manager user reinvite "{person.name}"'
+            )
+        if self.has_valid_api_key(person):
             raise Conflict(
                 f"nothing was changed, because the admin API key '{person.name}' is still valid: remove the key from "
                 "common.api_keys on every node first"
             )
         is_already_offboarded = not person.has_api_key and self.users.is_offboarded(person.name)
         if not (review.is_person_known or is_already_offboarded or request.force):
+            namesake = self.find_invited_namesake(person)
+            if namesake is not None:
+                raise Conflict(
+                    f"nothing was changed, because '{namesake.name}' is an invited user, not a known SSO user. Remove "
+                    f'the user on the Users page, or run: acme-manager user remove "{namesake.name}"'
+                )
             raise InvalidRequest(
                 f"nothing was changed, because the server has no record of '{person.name}'. Check the spelling against "
                 "the audit log. If the name is right, set 'force'",

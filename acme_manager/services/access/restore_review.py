@@ -253,6 +253,10 @@ class RestoreReviews:
         last_use = self._fetches.last_token_use(token.id)
         return last_use is not None and last_use > review.restored_at
 
+    def list_suspended_users(self) -> list[str]:
+        """Return the names of the users who need a new invitation link because of a restore."""
+        return sorted(user.name for user in self._users.collection.table.records() if self._users.is_suspended(user))
+
     def find_problems(self) -> Iterator[Problem]:
         """Yield a problem for an open review, except in a test copy, where the review can't be completed."""
         review = self.get_open_review()
@@ -267,11 +271,11 @@ class RestoreReviews:
         sentences = []
         if unused:
             sentences.append(f"Valid tokens that were not used since: {format_truncated_name_list(unused)}.")
-        suspended = [user.name for user in self._users.collection.table.records() if self._users.is_suspended(user)]
+        suspended = self.list_suspended_users()
         if suspended:
             sentences.append(
                 f"These users need new invitation links: {format_truncated_name_list(suspended)}. "
-                "Remove the users who have left."
+                "The restore has made these users viewers. Remove the users who have left."
             )
         if review.teams:
             sentences.append(f"Deleted teams that are back: {format_truncated_name_list(review.teams)}.")
@@ -312,10 +316,8 @@ class RestoreReviews:
         return list(filter(None, map(self._deps.state.certificates.get, released)))
 
     def _end_restored_access(self, _uid: str, user: User | None) -> User | None:
-        """Drop a key or an invitation link that may have ended after the backup."""
-        if user and self._users.is_suspended(user):
-            return replace(user, link=None, key_hash="")
-        return replace(user, link=None) if user and self._users.is_invited_before_restore(user) else user
+        """Make the effect of the restore on a user outlast the review."""
+        return self._users.apply_restore(user) if user else None
 
 
 def _has_secret_from_before(token: Token, review: RestoreReview) -> bool:

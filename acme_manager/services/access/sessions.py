@@ -55,7 +55,7 @@ from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.logouts import RevokedSessions
 from acme_manager.services.access.offboarded_users import OffboardedUsers, describe_unreadable_offboarding
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.users import UserDirectory, get_key_user_id
+from acme_manager.services.access.users import UserDirectory, get_key_user_id, get_login_credential
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import limit_storage_wait, read_or_create_shared_key
@@ -127,7 +127,7 @@ class WebSessions:
         api_key = self._tokens.authenticate_api_key(key)
         name = api_key.purpose or "administrator"
         rights = LoginPermissions(admin=not api_key.read_only, auditor=api_key.read_only)
-        session = self._create_session(LoginMethod.API_KEY, api_key.hash, name, rights)
+        session = self._create_session(LoginMethod.API_KEY, get_login_credential(api_key), name, rights)
         return msgspec.structs.replace(session, user_id=get_key_user_id(api_key))
 
     async def log_in_with_token(self, bearer: str) -> LoginSession:
@@ -329,7 +329,7 @@ class WebSessions:
         match session.proof:
             case LoginMethod.API_KEY:
                 key = self._find_login_api_key(session)
-                return key.hash if key and key.read_only is session.auditor else None
+                return get_login_credential(key) if key and key.read_only is session.auditor else None
             case LoginMethod.OIDC:
                 if session.groups and session.owner not in self.get_granted_owners(session):
                     # once the state is loaded, this means that the team's groups have changed

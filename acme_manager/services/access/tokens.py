@@ -66,7 +66,7 @@ from acme_manager.services.access.token_validation import (
     parse_renewal_period,
 )
 from acme_manager.services.access.token_writer import TokenPathListing, TokenWriter, is_same_token
-from acme_manager.services.access.users import UserDirectory, parse_user_id
+from acme_manager.services.access.users import UserDirectory
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.identities import Identities
 from acme_manager.storage import keys
@@ -534,8 +534,8 @@ class Tokens:
             # The hash of an empty key, as in the Go version's guide, must not admit everybody.
             if any(secret_matches_hash(variant, key.hash) for variant in variants if variant.strip()):
                 return key
-        user_key = self._invited_users.get_api_key(parse_user_id(text))
-        if user_key is not None and secret_matches_hash(clean_pasted_secret(text), user_key.hash):
+        user_key = self._invited_users.authenticate(text)
+        if user_key is not None:
             return user_key
         raise NotAuthenticated("API Key not valid")
 

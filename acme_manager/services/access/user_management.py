@@ -31,7 +31,7 @@ INVALID_LINK_MESSAGE = (
 
 
 class UserStatus(enum.StrEnum):
-    """Whether a user can log in. `suspended` lasts until the review of a restore is complete."""
+    """Whether a user can log in. `suspended` lasts from a restore until the user gets a new link."""
 
     ACTIVE = "active"
     INVITED = "invited"
@@ -64,7 +64,7 @@ class UserManagement:
     def get_user(self, uid: str) -> User:
         """Return a user. Raises NotFound, StillStarting."""
         self.directory.collection.require_loaded()
-        return _require_user(self.directory.collection.table.get(uid))
+        return self.directory.apply_restore(_require_user(self.directory.collection.table.get(uid)))
 
     def get_status(self, user: User) -> UserStatus:
         """Return whether a user's key or link works."""
@@ -111,8 +111,12 @@ class UserManagement:
         return _require_user(user), code
 
     async def set_role(self, uid: str, role: UserRole, by: ActingAdministrator) -> User:
-        """Change a user's role. The key stays valid, but sessions with the former role don't."""
-        return _require_user(await self._change(uid, by, lambda user: replace(user, role=role)))
+        """Change a user's role. The key stays valid; sessions, links, install commands and EAB credentials end."""
+
+        def change_role(user: User) -> User:
+            return user if user.role is role else replace(user, role=role, revision=user.revision + 1)
+
+        return _require_user(await self._change(uid, by, change_role))
 
     async def remove(self, uid: str, by: ActingAdministrator) -> None:
         """Remove a user, as the first step of an offboarding."""
@@ -137,7 +141,7 @@ class UserManagement:
 
         def change_if_authorized(user: User | None) -> User | None:
             self._require_current_rights(by)
-            return change(_require_user(user))
+            return change(self.directory.apply_restore(_require_user(user)))
 
         async with self._lock:
             return await self.directory.collection.edit(uid, change_if_authorized)

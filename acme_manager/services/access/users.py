@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import hashlib
 import re
 from datetime import datetime, timedelta
 
@@ -12,12 +13,12 @@ import msgspec
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import LoginSession
-from acme_manager.domain.access.token import generate_token_secret
+from acme_manager.domain.access.token import generate_token_secret, secret_matches_hash
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.domain.text.sanitize import clean_pasted_secret
-from acme_manager.errors import Conflict
+from acme_manager.errors import Conflict, UserSuspended
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import Grouped
@@ -57,6 +58,8 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     inviters: tuple[str, ...]
     link: InvitationLink | None = None
     key_hash: str = ""
+    revision: int = 0  # counts the changes of the role
+    suspended_at: datetime | None = None  # the time of the restore that has ended the key
 
     @property
     def invited_by(self) -> str:
@@ -84,6 +87,12 @@ class UserApiKey(ApiKey):
     """The admin API key of an invited user."""
 
     user_id: str
+    revision: int
+
+
+def get_login_credential(api_key: ApiKey) -> str:
+    """Return the text on which a key's sessions, links and install commands depend. A former text never returns."""
+    return f"{api_key.hash} {api_key.revision}" if isinstance(api_key, UserApiKey) else api_key.hash
 
 
 def get_key_user_id(api_key: ApiKey) -> str:
@@ -126,7 +135,7 @@ class UserDirectory:
     def list_users(self) -> list[User]:
         """Return all users, sorted by name. Raises StillStarting."""
         self.collection.require_loaded()
-        return sorted(self.collection.table.records(), key=lambda user: user.name.casefold())
+        return sorted(map(self.apply_restore, self.collection.table.records()), key=lambda user: user.name.casefold())
 
     def find_actor(self, actor_name: str) -> User | None:
         """Return the user whom the audit log shows with this name."""
@@ -162,7 +171,30 @@ class UserDirectory:
         user = self.collection.table.get(uid)
         if user is None or not user.key_hash or self.is_suspended(user):
             return None
-        return UserApiKey(user_id=uid, hash=user.key_hash, purpose=user.name, read_only=user.role is UserRole.VIEWER)
+        return UserApiKey(
+            user_id=uid,
+            revision=user.revision,
+            hash=user.key_hash,
+            purpose=user.name,
+            read_only=user.role is UserRole.VIEWER,
+        )
+
+    def authenticate(self, text: str) -> ApiKey | None:
+        """Return the user's API key that matches `text`, if any. Raises UserSuspended."""
+        user = self.collection.table.get(parse_user_id(text))
+        if user is None or not user.key_hash or not secret_matches_hash(clean_pasted_secret(text), user.key_hash):
+            return None
+        if self.is_suspended(user):
+            raise UserSuspended
+        return self.get_api_key(user.uid)
+
+    def get_eab_revision(self, person: Person) -> int | None:
+        """Return a number that changes with a user's key or role, and differs for a namesake; None without a key."""
+        user = self.find_actor(person.actor_name)
+        api_key = self.get_api_key(user.uid) if user else None
+        if api_key is None:
+            return None
+        return int(hashlib.sha256(get_login_credential(api_key).encode()).hexdigest()[:14], 16)
 
     def is_invited_before_restore(self, user: User) -> bool:
         """Return True if a user's link or key is older than a restore whose review is open."""
@@ -170,12 +202,18 @@ class UserDirectory:
         return review is not None and user.invited_at <= review.restored_at
 
     def is_suspended(self, user: User) -> bool:
-        """Return True if the open review of a restore lists the user, who could otherwise complete that review."""
+        """Return True if a restore has ended the user's key or link, and the user has no new link yet."""
+        return self.apply_restore(user).suspended_at is not None
+
+    def apply_restore(self, user: User) -> User:
+        """Return a user without the link, key and role that may have ended after the backup of an open review."""
         review = self._reviews.table.get(REVIEW_KEY)
-        if review is None or not self.is_invited_before_restore(user):
-            return False
+        if review is None or not self.is_invited_before_restore(user) or user.suspended_at == review.restored_at:
+            return user
         groups = (group for group in review.entries if group.kind == USERS.title)
-        return any(group.omitted or user.name in group.names for group in groups)
+        if any(group.omitted or user.name in group.names for group in groups):
+            return msgspec.structs.replace(user, link=None, role=UserRole.VIEWER, suspended_at=review.restored_at)
+        return msgspec.structs.replace(user, link=None)
 
     async def matches_storage(self, uid: str) -> bool:
         """Return True if storage has the same record of a user as this node. Raises the errors of storage."""

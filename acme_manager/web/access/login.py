@@ -34,6 +34,7 @@ from acme_manager.errors import (
     LoginFailed,
     NotAuthenticated,
     RateLimited,
+    UserSuspended,
 )
 from acme_manager.http_server.endpoint import TLS_EXTENSION, get_public_server_url, is_browser_using_tls
 from acme_manager.http_server.forwarding.forward import serve_on_leader_or_locally
@@ -133,7 +134,7 @@ async def _log_in_with_secret() -> Response:
             raise
     except AcmeManagerError as error:
         record_failed_login(error)
-        return await render_login_page(target, error, is_secret_rejected=isinstance(error, NotAuthenticated))
+        return await render_login_page(target, error, is_secret_rejected=_is_wrong_secret(error))
     return await start_browser_session(session, target)
 
 
@@ -231,11 +232,15 @@ def check_login_throttle() -> None:
         )
 
 
+def _is_wrong_secret(error: AcmeManagerError) -> bool:
+    return isinstance(error, NotAuthenticated) and not isinstance(error, UserSuspended)
+
+
 def record_failed_login(error: AcmeManagerError) -> None:
     """Log and count a failed login, and throttle its source if the credentials were wrong."""
     current_request().failure = str(error)
     get_login_throttle_and_metrics().outcomes.labels("throttled" if isinstance(error, RateLimited) else "refused").inc()
-    if isinstance(error, NotAuthenticated):
+    if _is_wrong_secret(error):
         get_login_throttle_and_metrics().throttle.record_failed_attempt(*get_throttling_source(), trio.current_time())
     _log.warning("login failed", error=str(error), peer=get_throttling_source()[0], alerted_as="login")
 
@@ -250,6 +255,8 @@ async def _authenticate_login_form(form: Form) -> LoginSession:
     except NotAuthenticated:
         try:
             return current_services().access.sessions.log_in_with_api_key(secret)
+        except UserSuspended:
+            raise
         except NotAuthenticated:  # a mistyped token also ends up here
             raise NotAuthenticated("the API key or token is not valid") from None
     try:

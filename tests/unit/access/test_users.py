@@ -16,14 +16,14 @@ from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
 from tests.parts.admin_cli import run_cli
-from tests.unit.access.credential_model import STORAGE_PREFIXES, bearer_headers
+from tests.unit.access.credential_model import OIDC, STORAGE_PREFIXES, bearer_headers
 from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.served import serving
 from tests.unit.api.world import Api
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.world import NOW, FixedClock
-from tests.unit.web.access.helpers import configure_common, copyable_texts
+from tests.unit.web.access.helpers import configure, configure_common, copyable_texts
 from tests.unit.web.browser import Browser, administrator
 
 
@@ -160,6 +160,50 @@ async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_cloc
         assert "(storage was restored)" in (await (await administrator(api)).get("user-offboard?api_key=anna")).text
 
 
+async def test_removal_ends_acme_access_to_the_token_of_another_person():
+    async with open_acme_test_server(serve=False) as server:
+        api = Api(world=server.world, services=server.world.services, app=server.http.app)
+        key = await accept(api, await invite(api, "eve"))
+        body = {"username": "web", "scope": ["create"], "domains": ["*.example.com"], "duration": "1d"}
+        token = await call(api, "POST", "/token", body, status=201)
+        eab = await call(api, "POST", f"/token/{token['id']}/acme-key", key=key)
+        client = server.client()
+        await client.register(eab)
+        assert (await client.order("a.example.com"))[0].status_code == 201
+        await call(api, "POST", "/users/offboard", {"api_key": "eve", "in_use": "end"})
+        await accept(api, await invite(api, "eve"))  # a namesake revives nothing
+        assert (await client.order("b.example.com"))[0].status_code in {401, 403}
+        assert "was removed" in (await server.client().register(eab))[1]["detail"]
+
+
+async def test_former_role_revives_no_session_or_link():
+    async with open_api() as api:
+        invitation = await invite(api, "ben")
+        key = await accept(api, invitation)
+        browser = Browser(api)
+        await browser.log_in(key)
+        unused = await invite(api, "cleo", key=key)
+        path = f"/users/{invitation['user']['id']}/role"
+        await call(api, "PUT", path, {"role": "administrator"})  # no change
+        assert (await browser.get("users")).has_form("users")
+        for role in ("viewer", "administrator"):
+            await call(api, "PUT", path, {"role": role})
+        await accept(api, unused, status=401)
+        assert (await browser.get("users")).goes_to.startswith("login")
+        await accept(api, await invite(api, "dora", key=key))
+
+
+async def test_offboarding_does_not_confuse_a_user_with_a_namesake():
+    async with open_api() as api:
+        await invite(api, "walt")
+        admin = await administrator(api)
+        configure(api, oidc=OIDC, external_url="https://certificates.test")
+        assert "Remove the invited user" in (await admin.get("user-offboard?user=walt")).text
+        assert "user remove" in str(await call(api, "POST", "/users/offboard", {"user": "walt"}, status=409))
+        configure_common(api.services, api_keys=(ApiKey(hash="a" * 64, purpose="Walt"),))
+        assert "also has the name" in str(await call(api, "POST", "/users/offboard", {"api_key": "walt"}, status=409))
+
+
 async def test_event_stream_of_a_removed_user_sends_nothing_more(autojump_clock):
     async with open_api() as api, trio.open_nursery() as nursery:
         key = await accept(api, await invite(api, "anna", "viewer"))
@@ -243,9 +287,25 @@ async def test_restored_keys_and_links_stay_ended_after_the_review():
         await call(api, "POST", "/restore-review/complete", key=key, status=401)
         assert "anna" in str((await call(api, "GET", "/restore-review"))["entries"])
         assert "need new invitation links" in (await (await administrator(api)).get("restore-review")).text
-        await api.services.access.restore_reviews.complete_review()
-        await call(api, "GET", "/whoami", key=key, status=401)
-        assert await list_statuses(api) == {"anna": "link_expired", "ben": "link_expired"}
+        anna, ben = await call(api, "GET", "/users")
+        assert (anna["role"], ben["role"]) == ("viewer", "viewer")
+        await call(api, "PUT", f"/users/{ben['id']}/role", {"role": "administrator"})
+        async with serving(api.app) as server:
+            environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
+            result = await run_cli("cluster", "review-restore", "--complete", "--yes", environ=environ)
+        assert "Keep the user anna suspended" in str(result)
+        assert "made them viewers: anna, ben" in str(result)
+        for _attempt in range(25):  # not throttled
+            assert "restored from a backup" in str(await call(api, "GET", "/whoami", key=key, status=401))
+        assert "restored" not in str(await call(api, "GET", "/whoami", key=key[:-8] + "x" * 8, status=401))
+        browser = Browser(api)
+        refusal = await browser.submit((await browser.get("login")).form("login"), secret=key)
+        assert "restored from a backup" in refusal.text
+        assert "new token" not in refusal.text
+        assert await list_statuses(api) == {"anna": "suspended", "ben": "link_expired"}
+        await accept(api, await call(api, "POST", f"/users/{anna['id']}/reinvite"))
+        assert (await list_statuses(api))["anna"] == "active"
+        assert [user["role"] for user in await call(api, "GET", "/users")] == ["viewer", "administrator"]
         await accept(api, unused, status=401)
 
 

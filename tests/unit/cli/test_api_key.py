@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 import yaml
 
 from acme_manager.cli import api_key
 from acme_manager.domain.access.token import hash_secret
+from acme_manager.services.access.users import USERS
+from acme_manager.storage import vault
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.collections.samples.users import make_user
+from tests.unit.services.world import FixedClock
 
 CONFIG = """
 common:
@@ -45,6 +52,21 @@ def printed_key(output: str) -> str:
     match = re.search(r"shown only now:\n\n +(\S{43})\n", output)
     assert match, output
     return hash_secret(match[1])
+
+
+def test_new_key_cannot_have_the_name_of_an_invited_user(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    @asynccontextmanager
+    async def open_storage_with_user(*_arguments):
+        storage = MemoryStorage(FixedClock())
+        record = msgspec.json.encode({"walt": make_user("walt", 1)}).decode()
+        await storage.put(USERS.kind.build_path("c"), {"record": record}, expected=0)
+        yield storage
+
+    assert "Check that no invited user is named Walt" in run("Walt", "-new", "-dry-run")[1]
+    monkeypatch.setattr(vault, "open_vault", open_storage_with_user)
+    assert "an invited user already has the name 'Walt'" in run("Walt", "-new")[1]
+    assert "Walt" not in Path("config.yml").read_text()
+    assert run("Ben", "-new")[0] == 0
 
 
 def test_only_the_selected_key_is_replaced(run: Run) -> None:

@@ -43,7 +43,7 @@ def test_commands_keep_secrets_out_of_a_configuration_with_secret_files(run, pla
     assert places.config.read_text() == text
 
     run(init, "-ca=google", "-eab-kid=2", "-check=false")
-    added = hash_of_printed_key(run(api_key, "Ben", "-new"))
+    added = hash_of_printed_key(run(api_key, "Ben", "-new", "-offline"))
     config = load_installed_config(places)
     assert [issuer.hmac for issuer in config.issuers.values()] == ["bmV3", "bmV3"]
     assert [key.hash for key in config.common.api_keys] == [rotated, added]
