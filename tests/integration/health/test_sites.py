@@ -143,8 +143,11 @@ async def compare_with_server(server: Server, agent: Agent, faults: Sequence[Fau
 
 
 async def compare_with_status_command(agent: Agent, faults: Sequence[Fault]) -> list[str]:
-    status = await agent.run("status", "-json", "-client.pull-only")
-    assert status.stdout, status
+    for _ in range(MAX_RUNS_UNTIL_AGREEMENT):
+        status = await agent.run("status", "-json", "-client.pull-only")
+        assert status.stdout, status
+        if "answered too slowly" not in status.stdout:  # on an overloaded machine, the time for probes can end
+            break
     shown = {
         row["certificate"]: Shown(LEVELS_BY_VERIFICATION.get(row["verification"], PROBLEM_LEVELS), row["served"])
         for row in json.loads(status.stdout)
