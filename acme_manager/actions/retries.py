@@ -10,9 +10,10 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_last_requested_settings
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
-from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX, ConditionCode
+from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.errors import AcmeManagerError, Conflict, MissingScope
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.services.alerts.certificate_fix import explain_why_not_repeatable
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -25,11 +26,6 @@ class RetryResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     certificates: int
     skipped: int = 0
     errors: dict[str, str] = {}
-
-
-def can_retry(case: CertificateProblem) -> bool:
-    """Return True if the server can repeat the action that has failed."""
-    return not _explain_why_not_repeatable(case)
 
 
 async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> RetryResult:
@@ -55,20 +51,11 @@ async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateP
     )
 
 
-def _explain_why_not_repeatable(case: CertificateProblem) -> str:
-    if case.condition.code is not ConditionCode.REQUEST_FAILED:
-        return "" if case.condition.next_try else "no failed renewal is waiting for a retry: follow the alert's advice"
-    attempt = next(iter(current_services().activity.attempts.latest_attempts(case.id)), {})
-    if case.has_certificate and not str(attempt.get("reason", "")).startswith(REQUESTED_RENEWAL_REASON_PREFIX):
-        return "a failed change can't be retried: edit the certificate again, or repeat the command that has failed"
-    return ""
-
-
 async def _repeat_failed_action(viewer: Viewer, case: CertificateProblem) -> None:
     scope = Scope.UPDATE if case.has_certificate else Scope.CREATE
     if not viewer.can_change_certificate(scope, case.id):
         raise MissingScope(scope)
-    reason = _explain_why_not_repeatable(case)
+    reason = explain_why_not_repeatable(case, current_services().activity.attempts)
     if reason:
         raise Conflict(reason)
     actions = current_services().certificates.actions

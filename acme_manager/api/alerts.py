@@ -21,7 +21,7 @@ from acme_manager.actions.alerts import (
     is_outage_confirmed,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
-from acme_manager.actions.retries import RetryResult, can_retry, retry_failed_certificates
+from acme_manager.actions.retries import RetryResult, retry_failed_certificates
 from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateCountResponse,
@@ -290,9 +290,10 @@ def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificatePr
     path = f"{routes.url_prefix}/{compute_alert_id(alert)}"
     has_active_cause = alert.foreign_cause is not None or not is_about_certificates(alert)  # an order would fail again
     if not has_active_cause and viewer.can_change_certificate(Scope.UPDATE, first.id):
-        if group.count == 1 and FixStep.RENEW in alert.roots[0].fix.steps:
+        steps = {step for problem in alert.roots if problem.fix.blocker is None for step in problem.fix.steps}
+        if group.count == 1 and FixStep.RENEW in steps:
             yield _build_certificate_action("renew", "Renew now", first.id)
-        elif any(map(can_retry, group.cases)):
+        elif FixStep.RETRY_ALL in steps:
             yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
     if any(not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id) for case in group.cases):
         yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 from quart import Blueprint, Response
 
@@ -15,11 +17,13 @@ from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.alerts.certificate_fix import CertificateFixes
+from acme_manager.services.alerts.credentials_fix import build_credentials_link, get_dns_provider
 from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.overview.alerts import find_cause_action
 from acme_manager.web.rendering.forms import Form, form_handler
 from acme_manager.web.rendering.page import CommonPageQuery, render_page, render_page_or_json
 from acme_manager.web.rendering.paging import paginate
-from acme_manager.web.setup.credentials_links import build_credentials_link, find_credentials_fix, get_dns_provider
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
 
@@ -50,6 +54,7 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
     testable_names = [entry["name"] for entry in (*setup["credentials"], *dns_plugins, *summary.ready_providers)]
     issuer_configs = current_services().settings.config.issuers.values()
     private_ca_names = {config.name for config in issuer_configs if config.type == VAULT_PKI}
+    fixes = CertificateFixes(current_services().alerts.collector)
     return await render_page_or_json(
         "dns/providers.html",
         viewer,
@@ -65,9 +70,9 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
         provider_count=summary.provider_count,
         page=await paginate(setup["known"], lambda provider: (provider["name"],)),
         test_options=[(name, name) for name in dict.fromkeys(testable_names)],
-        get_dns_provider=get_dns_provider,
-        find_credentials_fix=find_credentials_fix,
-        build_credentials_link=build_credentials_link,
+        get_dns_provider=partial(get_dns_provider, current_services().alerts.context),
+        find_cause_action=lambda case: find_cause_action(viewer, fixes.choose(case)),
+        build_credentials_link=partial(build_credentials_link, current_services().settings.config),
         credential_settings={entry.name: entry for entry in list_dns_credentials() if viewer.is_admin_or_auditor},
         automatic_issuer_names={config.name for config in issuer_configs if config.selects_challenge},
     )
@@ -92,5 +97,5 @@ async def submit_dns_provider_test(viewer: Viewer, form: Form) -> Response:
         result=result,
         zone=zone,
         owner=form.sent.get("owner", ""),
-        credentials_link=build_credentials_link(zone, result.provider),
+        credentials_link=build_credentials_link(current_services().settings.config, zone, result.provider),
     )

@@ -12,6 +12,12 @@ from acme_manager.domain.alerts.severity import Severity
 _PAGE_NAMES = {"findings": "Discovery", "operations": "Bulk operations", "operation": "Bulk operation"}
 
 
+def get_page_name(page: str) -> str:
+    """Return the name of a page, given its URL relative to `/ui/`."""
+    path = page.partition("?")[0]
+    return _PAGE_NAMES.get(path, path.capitalize())
+
+
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
     """An active alert. `key` identifies the alert for as long as it lasts, even if its text changes.
 
@@ -53,8 +59,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def link(self) -> str:
         """The text of the link to the alert's page: the action that the page offers, or else its name."""
-        path = self.page.partition("?")[0]
-        return self.action or _PAGE_NAMES.get(path, path.capitalize())
+        return self.action or get_page_name(self.page)
 
     @property
     def runbook_link(self) -> str:

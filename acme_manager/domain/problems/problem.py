@@ -21,26 +21,32 @@ ALREADY_BROKEN = -math.inf
 class FixStep(enum.Enum):
     """An action on a certificate or a failed request. Each interface offers the steps that its viewer may take."""
 
+    REPLACE_KEY = enum.auto()
+    IMPORT = enum.auto()
+    VIEW_HOSTS = enum.auto()
     CHANGE_ISSUER = enum.auto()
+    FIX_CAUSE = enum.auto()  # on the page of the fix, before another order
     EDIT_REQUEST = enum.auto()
     REQUEST_AGAIN = enum.auto()
     DISMISS = enum.auto()
     REPEAT = enum.auto()  # the action that has failed
     EDIT = enum.auto()
     RENEW = enum.auto()
+    RETRY_ALL = enum.auto()  # together with the other failures of the alert
 
 
 class Fix(msgspec.Struct, frozen=True):
     """The page on which a problem is fixed, relative to `/ui/`, and the label of the button that leads there.
 
     With `read_only_page`, a viewer who may not fix the problem gets a link to that page instead of the button.
-    `steps` precede the page, the most promising step first.
+    `steps` precede the page, the most promising step first. `blocker` is the object that is known to stop an order.
     """
 
     page: str = ""
     action: str = ""
     read_only_page: str = ""
     steps: tuple[FixStep, ...] = ()
+    blocker: Subject | None = None
 
 
 class Symptoms(msgspec.Struct, frozen=True, kw_only=True):

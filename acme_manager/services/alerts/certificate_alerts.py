@@ -18,7 +18,7 @@ from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.services.alerts.certificate_fix import choose_certificate_fix, list_unavailable_issuers
+from acme_manager.services.alerts.certificate_fix import CertificateFixes
 from acme_manager.services.alerts.compatibility import (
     build_certificate_notification_key,
     build_reminder_key,
@@ -40,8 +40,8 @@ _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD
 async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     """Return a problem for each certificate and each failed request. The rule for hosts reports deployments."""
     cases = CooperativeIterator(state.cases)
-    unavailable = list_unavailable_issuers(state.sources.context)
-    return [_build_problem(case, choose_certificate_fix(case, unavailable), state.forecast) async for case in cases]
+    fixes = CertificateFixes(state.sources)
+    return [_build_problem(case, fixes.choose(case), state.forecast) async for case in cases]
 
 
 def get_certificate_group(problems: Iterable[Problem]) -> CertificateProblemGroup | None:

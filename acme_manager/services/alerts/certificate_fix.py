@@ -2,18 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.explanation import is_caused_by_issuer
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
-from acme_manager.domain.problems.problem import Fix, FixStep
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
+from acme_manager.domain.health.condition import (
+    REQUESTED_RENEWAL_REASON_PREFIX,
+    BlockingSetting,
+    CertificateCondition,
+    ConditionCode,
+    ConditionRemedy,
+)
+from acme_manager.domain.problems.problem import Blockage, Fix, FixStep, Problem
+from acme_manager.domain.problems.visibility import Subject
+from acme_manager.services.activity.attempts import IssuanceAttemptLog
+from acme_manager.services.alerts.blockages import BlockageIndex
+from acme_manager.services.alerts.credentials_fix import build_missing_credentials_fix, find_credentials_fix
 from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.node_state import ProblemSources
+from acme_manager.services.alerts.renewal_blockers import has_healthy_fallback_ca
 from acme_manager.services.alerts.system import SystemAlertContext
 
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
+_IMPORT_CODES = frozenset({ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED})
+# These conditions outrank UNRENEWABLE, and so don't say whether the settings allow a renewal.
+_REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED, ConditionCode.UNTRUSTED})
+_URGENT_STEPS = (FixStep.REPLACE_KEY, FixStep.IMPORT)  # useful even while no order can work
 _FIX_BY_REMEDY = {
     ConditionRemedy.DNS: Fix("dns", "View DNS providers", read_only_page="dns"),
     ConditionRemedy.ISSUER: Fix("issuers", "View issuers", read_only_page="issuers"),
@@ -21,34 +37,104 @@ _FIX_BY_REMEDY = {
 }
 
 
-def list_unavailable_issuers(context: SystemAlertContext) -> Collection[str]:
-    """Return the issuers whose health check fails."""
-    return {name for name, finding in context.issuer_findings.all().items() if not finding.ok}
+class CertificateFixes:
+    """Chooses the steps behind the buttons of all pages, and behind the actions of the API."""
+
+    def __init__(self, sources: ProblemSources) -> None:
+        self._context = sources.context
+        self._attempts = sources.attempts
+        findings = self._context.issuer_findings.all()
+        self._unavailable_issuers = {name for name, finding in findings.items() if not finding.ok}
+
+    def choose(self, case: CertificateProblem) -> Fix:
+        """Return the steps that can end a problem, and the page of the related setting."""
+        steps = tuple(_iter_steps(case, is_repeatable=not explain_why_not_repeatable(case, self._attempts)))
+        if _needs_another_issuer(case.condition, case.issuer, self._unavailable_issuers):
+            return prepend_steps(Fix(steps=steps), FixStep.CHANGE_ISSUER)
+        cause_fix = self._find_settings_fix(case) or find_credentials_fix(self._context, case.about, case.condition)
+        if cause_fix is not None:
+            return prepend_steps(replace(cause_fix, steps=steps), FixStep.FIX_CAUSE)
+        return replace(_FIX_BY_REMEDY.get(case.condition.remedy, Fix()), steps=steps)
+
+    def _find_settings_fix(self, case: CertificateProblem) -> Fix | None:
+        if case.condition.code not in _REPLACEMENT_CODES and case.condition.runbook_key != "unrenewable credentials":
+            return None
+        blocker = self._context.renewability.evaluate(case.about).blocker
+        if blocker is None:
+            return None
+        if blocker.setting is BlockingSetting.DNS_CREDENTIALS:
+            return replace(build_missing_credentials_fix(self._context, case.about), blocker=Subject())
+        return replace(_FIX_BY_REMEDY[ConditionRemedy.ISSUER], blocker=Subject())
 
 
-def choose_certificate_fix(case: CertificateProblem, unavailable_issuers: Collection[str]) -> Fix:
-    """Return the steps that can end a problem, and the page of the related setting."""
-    steps = tuple(_iter_steps(case))
-    if needs_another_issuer(case.condition, case.issuer, unavailable_issuers):
-        return Fix(steps=(FixStep.CHANGE_ISSUER, *steps))
-    return replace(_FIX_BY_REMEDY.get(case.condition.remedy, Fix()), steps=steps)
+class BlockerFixes:
+    """Finds the problems that stop a renewal now, although they have not caused the certificate's condition."""
+
+    def __init__(self, problems: Mapping[str, Problem], context: SystemAlertContext) -> None:
+        def stops_orders(blockage: Blockage) -> bool:
+            can_fail_over = blockage.issuer in context.settings.issuers and blockage.profile is None
+            if can_fail_over and has_healthy_fallback_ca(context, blockage.issuer):
+                return False
+            return blockage.is_forecast and blockage.works_until <= context.clock.now().timestamp()
+
+        self._problems = problems
+        self._blockages = BlockageIndex.collect(problems.values(), context, stops_orders)
+
+    def prepend_to(self, fix: Fix, case: CertificateProblem) -> Fix:
+        """Put the blocker's fix before a renewal that would fail."""
+        if FixStep.RENEW in fix.steps or FixStep.REPEAT in fix.steps:
+            for key, _ in self._blockages.iter_matches(case.about, case.issuer):
+                return prepend_blocker(fix, self._problems[key], case.issuer)
+        return fix
 
 
-def needs_another_issuer(condition: CertificateCondition, issuer: str, unavailable_issuers: Collection[str]) -> bool:
+def prepend_steps(fix: Fix, *steps: FixStep) -> Fix:
+    """Return a fix in which only a key replacement or an import precedes the given steps."""
+    urgent = (step for step in _URGENT_STEPS if step in fix.steps)
+    return replace(fix, steps=tuple(dict.fromkeys((*urgent, *steps, *fix.steps))))
+
+
+def prepend_blocker(fix: Fix, blocker: Problem, issuer: str) -> Fix:
+    """Return a fix that starts with the fix of the problem that stops a certificate's orders at an issuer."""
+    fix = prepend_steps(replace(blocker.fix, steps=fix.steps, blocker=blocker.subject), FixStep.FIX_CAUSE)
+    return prepend_steps(fix, FixStep.CHANGE_ISSUER) if blocker.key == ISSUER_ALERT_PREFIX + issuer else fix
+
+
+def explain_why_not_repeatable(case: CertificateProblem, attempts: IssuanceAttemptLog) -> str:
+    """Return why the server can't repeat the action that has failed; empty if it can."""
+    if case.condition.code is not ConditionCode.REQUEST_FAILED:
+        return "" if case.condition.next_try else "no failed renewal is waiting for a retry: follow the alert's advice"
+    attempt = next(iter(attempts.latest_attempts(case.id)), {})
+    if case.has_certificate and not str(attempt.get("reason", "")).startswith(REQUESTED_RENEWAL_REASON_PREFIX):
+        return "a failed change can't be retried: edit the certificate again, or repeat the command that has failed"
+    return ""
+
+
+def _needs_another_issuer(condition: CertificateCondition, issuer: str, unavailable_issuers: Collection[str]) -> bool:
     """Return True if a renewal can't work, because the certificate's issuer is down, unsuitable or missing."""
     needs_order = is_caused_by_issuer(condition) or condition.remedy is ConditionRemedy.RENEW
     is_unsuitable = condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.ISSUER
     return condition.code is ConditionCode.NO_ISSUER or is_unsuitable or (needs_order and issuer in unavailable_issuers)
 
 
-def _iter_steps(case: CertificateProblem) -> Iterator[FixStep]:
+def _iter_steps(case: CertificateProblem, *, is_repeatable: bool) -> Iterator[FixStep]:
+    if case.has_certificate:
+        yield from _iter_certificate_steps(case, is_repeatable=is_repeatable)
+    else:
+        yield FixStep.EDIT_REQUEST if case.condition.code is ConditionCode.REQUEST_FAILED else FixStep.REQUEST_AGAIN
+        yield FixStep.DISMISS
+    if is_repeatable:
+        yield FixStep.RETRY_ALL
+
+
+def _iter_certificate_steps(case: CertificateProblem, *, is_repeatable: bool) -> Iterator[FixStep]:
     condition = case.condition
     has_failed_request = condition.code is ConditionCode.REQUEST_FAILED
-    if not case.has_certificate:
-        yield FixStep.EDIT_REQUEST if has_failed_request else FixStep.REQUEST_AGAIN
-        yield FixStep.DISMISS
-        return
-    if has_failed_request:
+    if condition.code is ConditionCode.KEY_DISCLOSED and not condition.error:
+        yield FixStep.REPLACE_KEY
+    if case.about.imported and condition.code in _IMPORT_CODES:
+        yield FixStep.IMPORT
+    if has_failed_request and is_repeatable:
         yield FixStep.REPEAT
     if has_failed_request or condition.remedy is ConditionRemedy.CHANGE:
         yield FixStep.EDIT

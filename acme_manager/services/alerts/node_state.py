@@ -13,6 +13,7 @@ from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter, Reader, Subject, can_see
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
@@ -47,6 +48,7 @@ class ProblemSources:
     discovered_expiry: DiscoveredExpiryMonitor
     node_alerts: NodeAlertExchange
     approvals: Approvals
+    attempts: IssuanceAttemptLog
     fetches: CertificateFetchLog
     failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once
     # The problems of each host, with the time at which they were found. A host gets a new row when it changes.

@@ -61,7 +61,7 @@ class RenewalBlockers:
         """Index the problems by what they block."""
         at = context.clock.now()
         horizon = at.timestamp() + FORECAST_HORIZON_SECONDS
-        without_fallback = [name for name in context.settings.issuers if not _has_healthy_fallback_ca(context, name)]
+        without_fallback = [name for name in context.settings.issuers if not has_healthy_fallback_ca(context, name)]
         paused_until_by_issuer = {
             name: get_pause_end(budgets.get_ledger(name), ACCOUNT_BUCKET, at)
             for name in without_fallback
@@ -132,7 +132,7 @@ def is_ca_expiry(alert_key: str, works_until: float) -> bool:
     return alert_key.startswith(ACCOUNT_ALERT_PREFIX) and works_until != ALREADY_BROKEN
 
 
-def _has_healthy_fallback_ca(context: SystemAlertContext, issuer: str) -> bool:
+def has_healthy_fallback_ca(context: SystemAlertContext, issuer: str) -> bool:
     """Return whether another CA takes over if one can't be used."""
     findings = map(context.issuer_findings.get, context.settings.issuers[issuer].fallback)
     return any(finding is not None and finding.ok for finding in findings)

@@ -88,6 +88,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         discovered_expiry=catalogue.discovered_expiry,
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
+        attempts=activity.attempts,
         fetches=activity.fetches,
     )
     for rule in RULES:

@@ -10,36 +10,27 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
 from acme_manager.domain.problems.active_alert import ActiveAlert, describe_who_can_fix
-from acme_manager.domain.problems.visibility import Subject, can_fix, can_see
+from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.visibility import can_see
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.alerts.certificate_cause import find_renewal_cause
 from acme_manager.services.alerts.obstacles import HIDDEN_KEY
 from acme_manager.services.catalogue.views import CatalogueEntry
-from acme_manager.web.overview.alerts import AlertAction, build_page_action, find_credentials_action
 
 
 class RenewalCause(msgspec.Struct, frozen=True, kw_only=True):
-    """What must be fixed before a renewal can work. `fix` is None if the viewer may not fix the cause."""
+    """What must be fixed before a renewal can work."""
 
     alert_key: str = ""
     sentence: str = ""
     replaced_sentence: str = ""  # the condition's sentence that `sentence` would repeat
     explains_condition: bool = False  # if not, the cause only threatens a later renewal
-    fix: AlertAction | None = None
 
 
-async def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry) -> RenewalCause | None:
-    """Return the cause, if it lies outside the certificate. The button is that of the cause's alert."""
-    services = current_services()
-    now = services.clock.now()
-    root = await find_renewal_cause(services.alerts.collector, entry, now)
+def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry, root: Problem) -> RenewalCause:
+    """Describe a cause that lies outside the certificate, as far as the viewer may see the cause."""
+    now = current_services().clock.now()
     reader = build_reader(viewer)
-    if root is None:
-        action = find_credentials_action(viewer, entry.certificate, entry.condition)
-        if action is None:
-            return None
-        return RenewalCause(fix=action if can_fix(reader, Subject()) else None)
     explains_condition = select_main_reason(entry.health).code != ReasonCode.RENEWAL_BLOCKED
     if not can_see(reader, root.subject):
         sentence = describe_who_can_fix(entry.condition.runbook_key)
@@ -51,5 +42,4 @@ async def describe_renewal_cause(viewer: Viewer, entry: CatalogueEntry) -> Renew
         alert_key=root.key,
         explains_condition=explains_condition,
         sentence=format_as_sentence(alert.title),
-        fix=build_page_action(alert) if can_fix(reader, root.subject) and alert.page else None,
     )

@@ -67,6 +67,9 @@ from acme_manager.http_server.requests.query import list_sent_parameters, parse_
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.activity.attempts import RUNNING
+from acme_manager.services.alerts.certificate_cause import diagnose_certificate
+from acme_manager.services.alerts.certificate_fix import CertificateFixes
+from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.services.certificate_store.versions import distinct_valid_versions
 from acme_manager.services.impact.model import ImpactAction
@@ -81,15 +84,19 @@ from acme_manager.web.certificates.form_helpers import (
     parse_certificate_id,
 )
 from acme_manager.web.certificates.lifetime_bar import CertificateLifetimeBar
-from acme_manager.web.certificates.offered_actions import choose_primary_action, list_permitted_certificate_actions
+from acme_manager.web.certificates.offered_actions import (
+    awaits_installation,
+    find_first_permitted_step,
+    list_permitted_certificate_actions,
+)
 from acme_manager.web.certificates.order_history import format_attempt_for_template
 from acme_manager.web.hosts.client_certificates import is_client_only_chain
 from acme_manager.web.hosts.guides import build_installation_guides
+from acme_manager.web.overview.alerts import find_cause_action
 from acme_manager.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.web.rendering.impact_confirmation import ImpactNotConfirmed, require_confirmed_impact
 from acme_manager.web.rendering.page import CommonPageQuery, redirect_to, render_page, wait_for_replication, wants_json
 from acme_manager.web.rendering.paging import parse_page_request
-from acme_manager.web.setup.credentials_links import find_credentials_fix
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 
@@ -259,18 +266,22 @@ async def _build_actions_context(
     prefers_client = has_both_purposes and parse_query(CertificatePageQuery).usage == CertificatePurpose.CLIENT
     is_for_clients = is_client_only or prefers_client
     permitted = list_permitted_certificate_actions(viewer, entry, is_ordering=is_ordering)
-    cause = await describe_renewal_cause(viewer, entry)
+    cause, fix = await diagnose_certificate(current_services().alerts.collector, entry, current_services().clock.now())
+    cause_action = find_cause_action(viewer, fix)
+    step = find_first_permitted_step(fix, permitted, can_fix_cause=cause_action is not None)
     endpoint = current_server_endpoint()
     guides = build_installation_guides(record, endpoint, client_only=is_for_clients) if permitted.download else ()
+    default_action = "install" if guides and awaits_installation(entry) else ""
     usage = CertificatePurpose.CLIENT if prefers_client else ""
     other_usage = "" if prefers_client else CertificatePurpose.CLIENT
     other_purpose_link = build_certificate_page_url(record, tab="installation", usage=other_usage)
     purpose_label = "Server and client" if has_both_purposes else ""
     return {
         "permitted": permitted,
-        "cause": cause,
+        "cause": describe_renewal_cause(viewer, entry, cause) if cause else None,
+        "cause_action": cause_action,
         "version_warnings": [warning for warning in stored.warnings if warning != EXPIRED_VERSION_WARNING],
-        "primary_action": choose_primary_action(entry, permitted, cause, can_install=bool(guides)),
+        "primary_action": step.name.lower() if step else default_action,
         "is_ordering": is_ordering,
         "tab": _get_selected_tab(has_guides=bool(guides)),
         "tab_links": {tab: build_certificate_page_url(record, tab=tab, usage=usage) for tab in _TABS},
@@ -329,6 +340,10 @@ async def _render_requested_or_deleted_certificate(
         newest = attempt_from_json(attempts[0]) if attempts else None
     attempt_views = [format_attempt_for_template(attempt, now) for attempt in attempts]
     condition = evaluate_failed_request(newest, now) if newest else None
+    cause_action = None
+    if newest and newest.request and condition:
+        case = CertificateProblem(id=certificate_id, has_certificate=False, about=newest.request, condition=condition)
+        cause_action = find_cause_action(viewer, CertificateFixes(current_services().alerts.collector).choose(case))
     return await render_page(
         "certificates/unissued.html",
         viewer,
@@ -340,7 +355,7 @@ async def _render_requested_or_deleted_certificate(
         ),
         attempts=attempt_views,
         condition=condition,
-        credentials_fix=find_credentials_fix(viewer, newest.request if newest else None, condition),
+        cause_action=cause_action,
         **_build_action_result_context(attempt_views),
         retry_link=build_retry_request_url(certificate_id)
         if attempts and viewer.can_change_certificate(Scope.CREATE, certificate_id)

@@ -16,40 +16,40 @@ from msgspec.structs import replace
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
     VisibleAlerts,
+    build_reader,
     compute_alert_id,
     find_certificate_to_restore,
     find_issuer_to_leave,
     is_about_certificates,
     rank_alert_urgency,
 )
-from acme_manager.actions.retries import can_retry
 from acme_manager.actions.silences import (
     can_silence_alert,
     find_silences_by_alert_id,
 )
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.alert import Alert, get_page_name
 from acme_manager.domain.alerts.explanation import AlertExplanation, explain_alert, explain_condition
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import Silence
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     build_certificate_query_params,
     build_page_url,
 )
-from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Fix, FixStep, Problem
+from acme_manager.domain.problems.visibility import Subject, can_fix, can_see
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
+from acme_manager.services.alerts.credentials_fix import has_working_credentials
 from acme_manager.services.alerts.grouping import CertificateProblem, CertificateProblemGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificates.form_helpers import build_retry_request_url
-from acme_manager.web.setup.credentials_links import find_credentials_fix, has_working_credentials
 
 MAX_LISTED_GROUPS = 8
 _MAX_ROWS_PER_ALERT_KIND = 10
@@ -115,12 +115,12 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
     if group is None:
         actions = list(_iter_page_actions(viewer, summary))
     else:
-        actions = list(_iter_fix_actions(viewer, alert.roots[0].fix, group, summary.page))
+        actions = list(_iter_fix_actions(viewer, alert, group))
     if summary.runbook_link:
         actions.append(AlertAction("Troubleshooting", summary.runbook_link))
     affected = get_certificate_group(alert.problems) if group is None else None
     if affected is not None:
-        actions += _list_group_actions(viewer, affected, list_link="")
+        actions += _iter_group_actions(viewer, alert.problems, affected)
     if viewer.session is not None:
         issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
@@ -184,27 +184,25 @@ def _build_summary_alert(kind: str, alerts: Sequence[ActiveAlert]) -> ActiveAler
     return ActiveAlert(roots=[remainder], reader=alerts[0].reader, at=alerts[0].at)
 
 
-def build_page_action(alert: Alert) -> AlertAction:
-    """Return the link to the page on which an alert is fixed."""
-    link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
-    return AlertAction(alert.action or link_text, alert.page)
+def _build_page_action(page: str, text: str = "") -> AlertAction:
+    """Return the link to the page on which a problem is fixed."""
+    default_text = _PAGE_LINK_TEXTS.get(page.partition("?")[0], f"View {get_page_name(page).lower()}")
+    return AlertAction(text or default_text, page)
 
 
-def find_credentials_action(
-    viewer: Viewer, certificate: Certificate, condition: CertificateCondition
-) -> AlertAction | None:
-    """Return the link for DNS credentials that are missing or rejected, but have no alert of their own."""
-    link = find_credentials_fix(viewer, certificate, condition)
-    if link is not None:
-        return AlertAction(link.text, link.url)
-    if condition.cause == "credentials" and not has_working_credentials(certificate):
-        return AlertAction("Check DNS credentials", "dns")
+def find_cause_action(viewer: Viewer, fix: Fix) -> AlertAction | None:
+    """Return the link for the step FIX_CAUSE, if a fix has that step, and the viewer may take it."""
+    reader = build_reader(viewer)
+    subject = fix.blocker or Subject()
+    if FixStep.FIX_CAUSE in fix.steps and fix.page and can_see(reader, subject) and can_fix(reader, subject):
+        return _build_page_action(fix.page, fix.action)
     return None
 
 
 def _explain_group(viewer: Viewer, group: CertificateProblemGroup) -> AlertExplanation:
     explanation = explain_condition(group.condition, is_admin=viewer.admin)
-    if group.condition.cause == "credentials" and has_working_credentials(group.first.about):
+    context = current_services().alerts.context
+    if group.condition.cause == "credentials" and has_working_credentials(context, group.first.about):
         return replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
     return explanation
 
@@ -214,26 +212,34 @@ def _iter_page_actions(viewer: Viewer, alert: Alert) -> Iterator[AlertAction]:
     if deleted_id is not None and viewer.session is not None:
         yield AlertAction("Restore…", build_certificate_page_url(deleted_id))
     if alert.page:
-        yield build_page_action(alert)
+        yield _build_page_action(alert.page, alert.action)
 
 
-def _iter_fix_actions(viewer: Viewer, fix: Fix, group: CertificateProblemGroup, link: str) -> Iterator[AlertAction]:
-    """Yield the buttons of a fix. Until the issuer or the credentials work again, a retry fails."""
+def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProblemGroup) -> Iterator[AlertAction]:
+    """Yield the buttons of a fix. Until its cause is fixed, a retry fails, and is therefore not the main button."""
+    fix = alert.roots[0].fix
     first = group.first
-    credentials_action = find_credentials_action(viewer, first.about, first.condition)
-    if FixStep.CHANGE_ISSUER in fix.steps:
-        yield AlertAction("View issuers", "issuers")
-    elif credentials_action is not None:
-        yield credentials_action
+    steps = []
     if group.count > 1:
-        yield from _list_group_actions(viewer, group, link)
+        steps = list(_iter_group_actions(viewer, alert.roots, group))
     elif _may_change(viewer, Scope.UPDATE if first.has_certificate else Scope.CREATE, first.id):
-        yield from _iter_step_actions(fix.steps, first)
-    if group.count == 1 and first.has_certificate:
-        yield AlertAction("View certificate", link)
+        steps = list(_iter_step_actions(fix.steps, first))
+        if FixStep.REPLACE_KEY in fix.steps:
+            yield AlertAction("Replace key…", build_certificate_page_url(first.id, "certificate-replace-key"))
+    cause_action = find_cause_action(viewer, fix)
+    if cause_action is not None:
+        yield cause_action
+    elif FixStep.CHANGE_ISSUER in fix.steps:
+        yield AlertAction("View issuers", "issuers")
+    links = []
+    if len(group.certificate_cases) > 1:
+        links.append(AlertAction("View certificates", alert.summary.page))
+    elif first.has_certificate:
+        links.append(AlertAction("View certificate", alert.summary.page))
+    yield from (links + steps) if FixStep.FIX_CAUSE in fix.steps else (steps + links)
     page = fix.page if viewer.admin else fix.read_only_page
-    if page and credentials_action is None:
-        yield AlertAction(fix.action, page)
+    if page and cause_action is None:
+        yield _build_page_action(page, fix.action if viewer.admin else "")
 
 
 def _iter_step_actions(steps: Iterable[FixStep], case: CertificateProblem) -> Iterator[AlertAction]:
@@ -247,17 +253,18 @@ def _iter_step_actions(steps: Iterable[FixStep], case: CertificateProblem) -> It
             yield AlertAction("Dismiss", "certificate-dismiss", fields)
         elif step is FixStep.EDIT:
             yield AlertAction("Edit certificate", build_certificate_page_url(case.id, "certificate-update"))
-        elif step is FixStep.RENEW or (step is FixStep.REPEAT and can_retry(case)):
+        elif step in {FixStep.RENEW, FixStep.REPEAT}:
             yield AlertAction("Retry now", "certificate-renew", fields)
 
 
-def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_link: str) -> Iterator[AlertAction]:
+def _iter_group_actions(
+    viewer: Viewer, problems: Iterable[Problem], group: CertificateProblemGroup
+) -> Iterator[AlertAction]:
     fields = build_certificate_query_params(group.first.id)
-    if any(map(can_retry, group.cases)) and _may_change(viewer, Scope.UPDATE, group.first.id):
+    fixes = [problem.fix for problem in problems if isinstance(problem.facts, CertificateProblem)]
+    if any(FixStep.RETRY_ALL in fix.steps for fix in fixes) and _may_change(viewer, Scope.UPDATE, group.first.id):
         yield AlertAction("Retry all", "certificates-retry", fields)
-    if list_link and len(group.certificate_cases) > 1:
-        yield AlertAction("View certificates", list_link)
-    if not group.certificate_cases and _may_change(viewer, Scope.CREATE, group.first.id):
+    if all(FixStep.DISMISS in fix.steps for fix in fixes) and _may_change(viewer, Scope.CREATE, group.first.id):
         yield AlertAction("Dismiss all", "certificates-dismiss", fields)
 
 

@@ -12,6 +12,7 @@ from acme_manager.services.alerts.causes.clock import ClockCauses
 from acme_manager.services.alerts.causes.deployments import DeploymentCauses
 from acme_manager.services.alerts.causes.installation import InstallationCauses
 from acme_manager.services.alerts.causes.orders import OrderCauses
+from acme_manager.services.alerts.certificate_fix import BlockerFixes
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.catalogue.host_problems import HostFacts
@@ -25,6 +26,7 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
     installation = InstallationCauses({problem.key: problem for problem in problems}, state.sources.context)
     clock = ClockCauses(state)
     orders = OrderCauses(installation, state)
+    blocker_fixes = BlockerFixes(installation.problems, state.sources.context)
     deployments = DeploymentCauses(installation)
     async for problem in CooperativeIterator(problems):
         deployments.add_possible_cause(problem)
@@ -45,6 +47,7 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
             return replace(problem, caused_by=cause)
         if isinstance(problem.facts, CertificateProblem):
             case = problem.facts
+            problem = replace(problem, fix=blocker_fixes.prepend_to(problem.fix, case))
             if orders.is_cause_fixed(case):
                 case = replace(case, condition=replace(case.condition, runbook_key="", advice=_RETRY_ADVICE))
                 return replace(problem, facts=case, awaits_retry=orders.can_wait_for_retry(case))

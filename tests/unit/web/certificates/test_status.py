@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 
+import pytest
 from msgspec.structs import replace
 
 from acme_manager.admin_cli.status import format_status
@@ -55,10 +56,8 @@ def record_dns_test(scene: Scene, error: str) -> None:
     scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, error)
 
 
-def fail_renewal(scene: Scene) -> None:
-    failure = RenewalState(
-        leaf=scene.certificate.fingerprint, failures=3, error="bad key", cause="credentials", retry_at=NOW
-    )
+def fail_renewal(scene: Scene, cause: str = "credentials") -> None:
+    failure = RenewalState(leaf=scene.certificate.fingerprint, failures=3, error="bad key", cause=cause, retry_at=NOW)
     scene.world.state.publish_renewal_state(scene.certificate.key, failure)
 
 
@@ -158,3 +157,38 @@ async def test_banner_states_the_expiry_the_cause_and_who_can_fix_it_once(tmp_pa
         assert "rejects the credentials" not in banner.text
         banner = (await read_page(scene, PAGE, Principal.MEMBER)).one(id="certificate-page").one(class_="note")
         assert banner.text.count("An administrator") == 1
+
+
+@pytest.mark.parametrize("remaining_days", [30, 390])
+@pytest.mark.parametrize("cause", ["credentials", "timeout"])
+async def test_renewal_of_an_exposed_key_is_offered_only_while_it_can_work(
+    tmp_path, monkeypatch, cause, remaining_days
+):
+    async with open_scene(tmp_path) as scene:
+        monkeypatch.setattr(type(scene.world.state), "is_key_disclosed", lambda *_: True)
+        await break_dns_credentials(scene)
+        publish_dns_certificate(scene, remaining_days=remaining_days)
+        fail_renewal(scene, cause)
+        assert await list_offers_for_exposed_key(scene) == (["Edit DNS credentials"], "Edit DNS credentials", [])
+        assert await list_offers_for_exposed_key(scene, Principal.MEMBER) == ([], "View certificate", [])
+        record_dns_test(scene, "")
+        assert await list_offers_for_exposed_key(scene) == (["Renew now"], "Retry now", ["renew"])
+
+
+async def test_exposed_key_without_dns_credentials_leads_to_their_setup(tmp_path, monkeypatch):
+    async with open_scene(tmp_path) as scene:
+        monkeypatch.setattr(type(scene.world.state), "is_key_disclosed", lambda *_: True)
+        publish_dns_certificate(scene, remaining_days=30)
+        assert await list_offers_for_exposed_key(scene) == (["Replace key…"], "Replace key…", [])
+        fail_renewal(scene, "timeout")
+        assert await list_offers_for_exposed_key(scene) == (["Set up DNS credentials"], "Set up DNS credentials", [])
+
+
+async def list_offers_for_exposed_key(
+    scene: Scene, principal: Principal = Principal.ADMINISTRATOR
+) -> tuple[list[str], str, list[str]]:
+    """Return the main buttons of the certificate's page and of its alert, and an administrator's API actions."""
+    (row,) = [row for row in (await read_page(scene, "", principal)).all(class_="alert") if "Key exposed" in row.text]
+    (alert,) = await Caller(scene).get("/alerts?q=exposed")
+    actions = [action["name"] for action in alert["actions"]]
+    return await list_main_buttons(scene, principal), row.one(class_="alert-action").text, actions
