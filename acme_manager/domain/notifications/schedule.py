@@ -265,7 +265,7 @@ def list_due_notifications(
 
     An alert waits while the receiver knows of its cause, level and outages, unless its key is in `independent_keys`.
     """
-    delivered_by_cause = _group_delivered_alerts_by_cause(state, unix_now - delay_seconds)
+    delivered_by_cause = _group_delivered_alerts_by_cause(state, alerts, unix_now - delay_seconds)
 
     def is_due(alert: Alert, tracked: TrackedAlert) -> bool:
         delivered = delivered_by_cause.get(tracked.cause, ())
@@ -309,12 +309,19 @@ def list_due_notifications(
     ]
 
 
-def _group_delivered_alerts_by_cause(state: NotificationState, active_after: float) -> Mapping[str, list[TrackedAlert]]:
-    """Return the delivered alerts that are active, or have ended later than `active_after`."""
+def _group_delivered_alerts_by_cause(
+    state: NotificationState, alerts: Mapping[str, Alert], active_after: float
+) -> Mapping[str, list[TrackedAlert]]:
+    """Return the delivered alerts that are active, or have ended later than `active_after`.
+
+    Each alert has only the outages that still last, so that an ended outage hides no new outage on another host.
+    """
     groups: dict[str, list[TrackedAlert]] = {}
-    for tracked in state.problems.values():
+    for key, tracked in state.problems.items():
         if tracked.cause and tracked.delivered and (not tracked.gone or tracked.gone > active_after):
-            groups.setdefault(tracked.cause, []).append(tracked)
+            active_outages = _list_outage_digests(alerts[key]) if key in alerts else ()
+            lasting_outages = tuple(outage for outage in tracked.outages if outage in active_outages)
+            groups.setdefault(tracked.cause, []).append(replace(tracked, outages=lasting_outages))
     return groups
 
 

@@ -459,3 +459,15 @@ def test_later_alert_with_a_known_cause_is_sent_only_if_worse_or_left_over() -> 
     ):
         _, joined, last = send_each_hour([first], [first, later], last_step)
         assert (joined, [notification.kind for notification in last]) == ([], kinds)
+
+
+def test_outage_that_has_ended_on_one_host_does_not_hide_an_outage_on_another_host() -> None:
+    def host_alert(host, *sites):
+        return make_alert(host, severity=Severity.BAD, cause="wrong certificate", outages=sites)
+
+    sent = send_each_hour(
+        [host_alert("web2", "shop", "www")],
+        [host_alert("web2", "www"), host_alert("web1", "www")],
+        [host_alert("web2", "www"), host_alert("web1", "shop")],
+    )
+    assert [[key for notification in step for key in notification.about] for step in sent] == [["web2"], [], ["web1"]]
