@@ -223,6 +223,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if item not in left_out]
 
 
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Stop the run on SIGTERM, even if a server in this process turns the KeyboardInterrupt into HTTP status 500."""
+
+    def interrupt(_number: int, _frame: object) -> None:
+        session.shouldstop = "interrupted by SIGTERM, which may have failed the last test"
+        raise KeyboardInterrupt
+
+    signal.signal(signal.SIGTERM, interrupt)
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from going through all tests and libraries again and again."""
     gc.freeze()
