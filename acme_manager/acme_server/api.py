@@ -310,7 +310,7 @@ def get_pending_account(account_id: str) -> PendingAccount:
 async def approve_pending_account(account_id: str, token_id: str) -> None:
     """Give a pending account the permissions of a token, and record the change for the audit log.
 
-    Raises TokenNotFound, and the errors of AcmeAccountActions.approve_account.
+    Raises TokenNotFound, AccessDenied, and the errors of AcmeAccountActions.approve_account.
     """
     request = current_request()
     acme = current_acme_server()
@@ -326,9 +326,10 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     request.set_audit_detail(
         describe_field_changes(None, {**permissions, "purpose": token.purpose, "client": pending_account.client})
     )
-    await AcmeAccountActions(acme).approve_account(
-        account_id, token, request.administrator_origin.with_parent(f"token {token.id}")
-    )
+    origin = request.administrator_origin
+    async with acme.tokens.track_change():
+        acme.tokens.reject_removed_creator(origin)
+        await AcmeAccountActions(acme).approve_account(account_id, token, origin.with_parent(f"token {token.id}"))
 
 
 def deny_pending_account(account_id: str, reason: str) -> None:

@@ -192,9 +192,10 @@ async def register_account(request: VerifiedAcmeRequest) -> Response:
     acme = current_acme_server()
     http_request = current_request()
     source = get_throttling_source()
-    account, created = await AcmeAccountActions(acme).register_account(
-        request, http_request.headers.get("User-Agent", ""), source
-    )
+    async with acme.tokens.track_change():
+        account, created = await AcmeAccountActions(acme).register_account(
+            request, http_request.headers.get("User-Agent", ""), source
+        )
     http_request.owner = account.owner
     http_request.actor = format_audit_actor(account.id)
     if account.token:

@@ -191,6 +191,7 @@ class HostEnrollment:
             )
         await self.invitations.redeem_invitation(invitation, by)
         if not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate)):
+            self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
             current_token = await self.tokens.grant_certificate(
                 current_token.id, certificate, get_invitation_origin(invitation)
             )

@@ -19,7 +19,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
-from acme_manager.ports.acme_clients import AcmeClientAdministration
+from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
 from acme_manager.services.access.access_review import AccessReview, AccessReviewer, ObtainedCredentials
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.offboarded_users import OffboardedUsers
@@ -190,6 +190,8 @@ class Offboarding:
             record("certificate.cancel_csr", certificate.id, certificate.owner)
         await self._hand_over_accounts(request, kept_ids, result, record)
         await self._hand_over_tokens(request, kept_ids, result, record)
+        if result.new_secrets and not result.error:
+            await self._end_late_accounts(request.person, result, record)
         return result
 
     def _check_person(self, request: OffboardingRequest, review: AccessReview) -> None:
@@ -264,9 +266,7 @@ class Offboarding:
                 result.ended.append(command.id)
         for account in credentials.accounts:
             if account.id not in kept_ids:
-                await self.acme_clients.deactivate_account(account.id)
-                record("acme_account.deactivate", Ref(kind=ObjectKind.ACME_ACCOUNT, name=account.id), account.owner)
-                result.ended.append(account.id)
+                await self._end_account(account, result, record)
         listing = self.tokens.create_path_listing()
         for reviewed in credentials.tokens:
             token = reviewed.token
@@ -275,6 +275,20 @@ class Offboarding:
                     await self.tokens.revoke_token(token.id, listing=listing)
                     record("token.revoke", token, token.username)
                 result.ended.append(token.id)
+
+    async def _end_account(self, account: AcmeAccountSummary, result: OffboardingResult, record: AuditRecorder) -> None:
+        await self.acme_clients.deactivate_account(account.id)
+        record("acme_account.deactivate", Ref(kind=ObjectKind.ACME_ACCOUNT, name=account.id), account.owner)
+        result.ended.append(account.id)
+
+    async def _end_late_accounts(self, person: Person, result: OffboardingResult, record: AuditRecorder) -> None:
+        """End the accounts that were registered with a token's old secret during the offboarding."""
+        try:
+            await self.tokens.wait_for_running_changes()
+            for account in (await self.reviewer.find_credentials_of_person(person)).accounts:
+                await self._end_account(account, result, record)
+        except AcmeManagerError as error:
+            result.error = f"new ACME accounts of '{person.name}' may remain: {error}. Repeat the offboarding"
 
     async def _hand_over_accounts(
         self, request: PendingOffboarding, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
+from acme_manager.domain.access.origin import API_KEY_ACTOR, UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
     Scope,
@@ -44,7 +44,7 @@ from acme_manager.domain.refs import Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
+from acme_manager.errors import AccessDenied, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
@@ -234,12 +234,23 @@ class Tokens:
                 "again, select Replace on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
             )
 
+    def reject_removed_creator(self, origin: CredentialOrigin) -> None:
+        """Raise AccessDenied if the person who obtains a credential was offboarded or removed during the request."""
+        self._users.reject_offboarded(origin.sso_user)
+        # An install command has checked its creator's key, whose name in the configuration may have changed since.
+        if origin.sso_user or origin.parent or not origin.creator.endswith(f"({API_KEY_ACTOR})"):
+            return
+        key_holders = (Person(key.purpose, has_api_key=True) for key in self._settings.common.administrators)
+        is_configured = any(holder.has_obtained(origin) for holder in key_holders)
+        if not is_configured and self._invited_users.find_actor(origin.creator) is None:
+            raise AccessDenied(f"'{origin.creator}' was removed during this request, and can't obtain credentials")
+
     def _record_origin(
         self, token: Token, old: Token | None, origin: CredentialOrigin, *, host: str = "", end_acme_accounts: bool
     ) -> Token:
         """Return a token with its origin, as far as every node keeps these fields. Raises Conflict, AccessDenied."""
         if old is None or old.token_hash != token.token_hash:  # the request may have begun before an offboarding
-            self._users.reject_offboarded(origin.sso_user)
+            self.reject_removed_creator(origin)
         if self.cluster_supports_format(formats.TOKEN_CREATORS):
             token = attrs.evolve(token, created_by=origin.creator)
         if end_acme_accounts:
@@ -335,6 +346,12 @@ class Tokens:
                 provenance = replace(provenance, origin=token.origin.with_creator_of(successor))
             token = attrs.evolve(token, created_by=provenance.origin.creator, stored_provenance=provenance)
             await self._writer.update_keeping_secret(token, version)
+
+    @asynccontextmanager
+    async def track_change(self) -> AsyncIterator[None]:
+        """Make an offboarding wait for a block that checks a person's access, and then grants access to a token."""
+        async with self._token_locks.hold(object()):
+            yield
 
     async def wait_for_running_changes(self) -> None:
         """Return once the changes of tokens that have already begun are published, or have failed."""

@@ -5,15 +5,23 @@ from __future__ import annotations
 import re
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
+from unittest import mock
 
+import attrs
 import pytest
 import trio
 
+from acme_manager.acme_server import api as acme_api
+from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
+from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.user_management import UserManagement
 from tests.fakes.storage import MemoryStorage
 from tests.parts.admin_cli import run_cli
 from tests.unit.access.credential_model import OIDC, STORAGE_PREFIXES, bearer_headers
@@ -25,6 +33,8 @@ from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.world import NOW, FixedClock
 from tests.unit.web.access.helpers import configure, configure_common, copyable_texts
 from tests.unit.web.browser import Browser, administrator
+
+ACME_TOKEN = {"username": "web", "scope": ["create"], "domains": ["*.example.com"], "duration": "1d"}
 
 
 @asynccontextmanager
@@ -164,8 +174,7 @@ async def test_removal_ends_acme_access_to_the_token_of_another_person():
     async with open_acme_test_server(serve=False) as server:
         api = Api(world=server.world, services=server.world.services, app=server.http.app)
         key = await accept(api, await invite(api, "eve"))
-        body = {"username": "web", "scope": ["create"], "domains": ["*.example.com"], "duration": "1d"}
-        token = await call(api, "POST", "/token", body, status=201)
+        token = await call(api, "POST", "/token", ACME_TOKEN, status=201)
         eab = await call(api, "POST", f"/token/{token['id']}/acme-key", key=key)
         client = server.client()
         await client.register(eab)
@@ -174,6 +183,115 @@ async def test_removal_ends_acme_access_to_the_token_of_another_person():
         await accept(api, await invite(api, "eve"))  # a namesake revives nothing
         assert (await client.order("b.example.com"))[0].status_code in {401, 403}
         assert "was removed" in (await server.client().register(eab))[1]["detail"]
+
+
+@asynccontextmanager
+async def paused_at(owner, method_name, request, *, after=False):
+    """Run the block while `request` waits before or after a method. The request resumes when all tasks wait."""
+    method = getattr(owner, method_name)
+    reached = trio.Event()
+
+    async def call_late(*arguments, **options):
+        result = await method(*arguments, **options) if after else None
+        if not reached.is_set():
+            reached.set()
+            await trio.sleep(1)
+        return result if after else await method(*arguments, **options)
+
+    with mock.patch.object(owner, method_name, call_late), trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(request)
+            await reached.wait()
+            yield
+
+
+async def create_install_command(api, domain, creator_key):
+    body = {"issuer": "test", "domain": domain}
+    await call(api, "POST", "/certificate?owner=web", body, status=201)
+    command = await call(api, "POST", "/enrollments?owner=web", body, key=creator_key, status=201)
+    return {"code": re.search(r"/install/([\w-]+)", str(command))[1], "host": "web1"}
+
+
+async def remove_eve(api, **options):
+    await call(api, "POST", "/users/offboard", {"api_key": "eve", "in_use": "end", **options})
+
+
+async def test_token_request_does_not_outlast_a_removal(autojump_clock):
+    async with open_api() as api:
+        key = await accept(api, await invite(api, "eve"))
+        request = partial(call, api, "POST", "/token", ACME_TOKEN, key=key, status=403)
+        async with paused_at(Tokens, "create_token", request):
+            await remove_eve(api)
+        assert (await call(api, "GET", "/access-review?api_key=eve"))["tokens"] == []
+
+
+async def test_invitation_request_does_not_outlast_a_removal(autojump_clock):
+    async with open_api() as api:
+        key = await accept(api, await invite(api, "eve"))
+        request = partial(call, api, "POST", "/users", {"name": "ben"}, key=key, status=409)
+        async with paused_at(UserManagement, "add", request):
+            await remove_eve(api)
+        assert await list_statuses(api) == {}
+
+
+@pytest.mark.parametrize("is_enrolled", [False, True])
+async def test_enrollment_does_not_outlast_a_removal(autojump_clock, is_enrolled):
+    async with open_api() as api:
+        key = await accept(api, await invite(api, "eve"))
+        enroll = partial(api.client.post, "/api/v1/invitation/host")
+        if is_enrolled:
+            response = await enroll(json=await create_install_command(api, "a.example.com", "admin"))
+            enroll = partial(enroll, headers=bearer_headers((await response.get_json())["token"]))
+        request = partial(enroll, json=await create_install_command(api, "b.example.com", key))
+        step = (InvitationStore, "redeem_invitation") if is_enrolled else (Tokens, "validate_params")
+        async with paused_at(*step, request, after=True):
+            await remove_eve(api)
+        assert (await call(api, "GET", "/access-review?api_key=eve"))["tokens"] == []
+
+
+@pytest.mark.parametrize("moment", ["registration", "before approval", "approval", "hand-over"])
+async def test_new_acme_account_does_not_outlast_a_removal(autojump_clock, moment):
+    async with open_acme_test_server(serve=False) as server:
+        api = Api(world=server.world, services=server.world.services, app=server.http.app)
+        key = await accept(api, await invite(api, "eve"))
+        token = await call(api, "POST", "/token", ACME_TOKEN, key=key if moment == "hand-over" else "admin", status=201)
+        client = server.client()
+        if moment == "hand-over":
+            response = await api.client.post("/api/v1/token/self/acme-key", headers=bearer_headers(token["token"]))
+            async with paused_at(Tokens, "rotate_secret", partial(remove_eve, api, hand_over=[token["id"]])):
+                assert (await client.register(await response.get_json()))[0].status_code == 201
+        elif moment == "registration":
+            eab = await call(api, "POST", f"/token/{token['id']}/acme-key", key=key)
+            async with paused_at(AcmeClientAccountStore, "create_account", partial(client.register, eab)):
+                await remove_eve(api)
+        else:
+            config = api.services.settings.config
+            acme_config = attrs.evolve(config.acme_server, approval=True)
+            api.services.settings.apply_config(attrs.evolve(config, acme_server=acme_config))
+            response, _ = await client.post("new-account", {"termsOfServiceAgreed": True}, kid="")
+            client.account = response.headers["Location"]
+            [pending] = await call(api, "GET", "/acme-account/pending")
+            body = {"account": pending["id"], "token": token["id"]}
+            approve = partial(call, api, "POST", "/acme-account/approve", body, key=key)
+            if moment == "approval":
+                pause = paused_at(AcmeClientAccountStore, "create_account", partial(approve, status=204))
+            else:
+                pause = paused_at(acme_api, "approve_pending_account", partial(approve, status=403))
+            async with pause:
+                await remove_eve(api)
+        assert (await client.order("a.example.com"))[0].status_code in {401, 403}
+
+
+async def test_configured_key_keeps_its_credentials_after_a_rename():
+    async with open_acme_test_server(serve=False) as server:
+        api = Api(world=server.world, services=server.world.services, app=server.http.app)
+        configure_common(api.services, api_keys=(ApiKey(hash=hash_secret("other"), purpose="Before"),))
+        token = await call(api, "POST", "/token", ACME_TOKEN, key="other", status=201)
+        eab = await call(api, "POST", f"/token/{token['id']}/acme-key", key="other")
+        command = await create_install_command(api, "a.example.com", "other")
+        configure_common(api.services, api_keys=(ApiKey(hash=hash_secret("other"), purpose="After"),))
+        assert (await server.client().register(eab))[0].status_code == 201
+        assert (await (await api.client.post("/api/v1/invitation/host", json=command)).get_json())["token"]
 
 
 async def test_former_role_revives_no_session_or_link():
