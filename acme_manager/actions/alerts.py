@@ -29,6 +29,7 @@ from acme_manager.domain.problems.visibility import Reader
 from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
+from acme_manager.services.alerts.certificate_fix import is_dismissible
 from acme_manager.services.alerts.forecasts import explain_outage
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
@@ -217,6 +218,12 @@ async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation
     ]
 
 
+def can_dismiss(viewer: Viewer, case: CertificateProblem) -> bool:
+    """Return True if a problem can be dismissed, and the viewer has the right to do so."""
+    attempts = current_services().activity.attempts
+    return is_dismissible(case, attempts) and viewer.can_change_certificate(Scope.CREATE, case.id)
+
+
 async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
     """Dismiss the failed requests and removed certificates that the viewer may change, and return their number."""
 
@@ -226,9 +233,7 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificatePro
             return True
         return False
 
-    allowed = [
-        case for case in cases if not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id)
-    ]
+    allowed = [case for case in cases if can_dismiss(viewer, case)]
     return sum(await map_concurrently(dismiss_case, allowed))
 
 

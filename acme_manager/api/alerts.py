@@ -11,6 +11,7 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.alerts import (
+    can_dismiss,
     collect_all_visible_alerts,
     compute_alert_id,
     dismiss_failed_requests,
@@ -189,11 +190,11 @@ async def retry_alert(id: str) -> Response:
 async def dismiss_alert(id: str) -> Response:
     """Dismiss the failed requests of an alert.
 
-    Only requests that have left no certificate can be dismissed. A token needs the scope `create`.
+    Applies to failed edits, and to requests that have left no certificate. A token needs the scope `create`.
     """
     viewer = await require_viewer()
     group = await _find_group_for_action(viewer, id, Scope.CREATE)
-    if all(case.has_certificate for case in group.cases):
+    if not any(can_dismiss(viewer, case) for case in group.cases):
         raise _build_unavailable_action_error(id)
     return json_response(CertificateCountResponse(certificates=await dismiss_failed_requests(viewer, group.cases)))
 
@@ -295,7 +296,7 @@ def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificatePr
             yield _build_certificate_action("renew", "Renew now", first.id)
         elif FixStep.RETRY_ALL in steps:
             yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
-    if any(not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id) for case in group.cases):
+    if any(can_dismiss(viewer, case) for case in group.cases):
         yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)
 
 

@@ -143,7 +143,7 @@ def retry_alert(session: Session, alert_id: str) -> None:
 @_id_argument
 @click.pass_obj
 def dismiss_alert(session: Session, alert_id: str) -> None:
-    """Dismiss an alert about failed requests for certificates that you no longer want."""
+    """Dismiss an alert about failed requests or edits that you no longer want."""
     result = session.client.post(build_path("alerts", alert_id, "dismiss"))
     session.print_result(result, f"Dismissed {format_count(result['certificates'], 'failed request')}.")
 

@@ -210,7 +210,7 @@ def update_certificate(
         raise CliError(f"the certificate {reference.label} does not exist")
     changes = _encode_settings({**options, "issuer": options["new_issuer"]})
     changes.update(_encode_label_changes(stored[0].get("labels", ""), options))
-    changes.update(_encode_name_changes(stored[0], options))
+    changes.update(_encode_name_changes(client, reference, stored[0], options))
     cleared = {name.replace("-", "_") for name in options["clear"]}
     if not changes and not cleared:
         raise InvalidInput("no change was given", "Run 'acme-manager certificate update --help' to see the settings.")
@@ -334,6 +334,8 @@ def _describe_differences(current: JsonObject, changes: JsonObject) -> list[str]
         changes = {**changes, "csr": "(a CSR)" if changes["csr"] == current.get("csr") else "(a new CSR)"}
     if current.get("csr"):
         current = {**current, "csr": "(a CSR)"}
+    elif not (current.get("key_type") or current.get("imported")):
+        current = {**current, "key_type": DEFAULT_KEY_TYPE}
     return describe_changes(current, changes)
 
 
@@ -370,14 +372,31 @@ def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_u
     return True
 
 
-def _encode_name_changes(stored: JsonObject, options: dict[str, Any]) -> JsonObject:
+def _encode_name_changes(
+    client: ApiClient, reference: CertificateRef, stored: JsonObject, options: dict[str, Any]
+) -> JsonObject:
     """Return the request fields for --domain, --add-domain and --remove-domain."""
     if not (options["added_domains"] or options["removed_domains"]):
         return _encode_names(options["domains"]) if options["domains"] else {}
     if options["domains"]:
         raise click.UsageError("use --add-domain and --remove-domain without --domain")
     current = [stored["domain"], *stored.get("san", "").replace(",", " ").split()]
-    return _encode_names(tuple(edit_domains(current, options["added_domains"], options["removed_domains"])))
+    absent = [domain for domain in options["removed_domains"] if domain.lower() not in map(str.lower, current)]
+    refused = _select_domains_of_failed_edit(client, reference, absent) if absent else []
+    domains = edit_domains([*current, *refused], options["added_domains"], options["removed_domains"])
+    if refused:
+        print_note(f"Note: the edit with {', '.join(refused)} has failed, so none of its changes were applied.")
+    return _encode_names(tuple(domains))
+
+
+def _select_domains_of_failed_edit(client: ApiClient, reference: CertificateRef, domains: list[str]) -> list[str]:
+    """Return the domains that the error of the last edit names. The server does not keep a failed edit's settings."""
+    attempts = client.get("/certificate/attempts", reference.query)
+    if not attempts or attempts[0].get("reason") != "requested":
+        return []
+    words = re.findall(r"[\w.-]*\w", attempts[0].get("error", "").lower())
+    named = {word.removeprefix("_acme-challenge").lstrip(".") for word in words}
+    return [domain for domain in domains if domain.lower().removeprefix("*.") in named]
 
 
 def _encode_label_changes(current: str, options: dict[str, Any]) -> JsonObject:

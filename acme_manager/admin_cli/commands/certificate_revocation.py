@@ -262,7 +262,11 @@ def revoke_certificate(
 @confirmation_options
 @click.pass_obj
 def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None:
-    """Delete a certificate, so that it is no longer renewed. The certificate is not revoked."""
+    """Delete a certificate, so that it is no longer renewed. The certificate is not revoked.
+
+    To pause renewals, delete the certificate, and later run 'acme-manager certificate restore'. The certificate can't
+    be downloaded meanwhile. 'acme-manager certificate list-deleted' shows how long it can be restored.
+    """
     reference = find_certificate(session.client, **selection)
     impacts = request_impacts(session, session.client, "delete", certificates=[reference.id])
     require_existing(session, impacts)

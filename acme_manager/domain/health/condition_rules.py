@@ -16,6 +16,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
+    REQUEST_REASON,
     REVOKE_AND_DELETE_REASON,
     BlockingSetting,
     CertificateCondition,
@@ -417,7 +418,14 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
     # A due renewal is retried automatically.
     due = inputs.plan is not None and inputs.plan.due <= now and not inputs.has_acme_client
     restored = inputs.attempt is not None and inputs.attempt.outcome == "removed"
-    return None if inputs.attempt is None or due or restored else evaluate_failed_request(inputs.attempt, now)
+    if inputs.attempt is None or due or restored:
+        return None
+    condition = evaluate_failed_request(inputs.attempt, now)
+    is_failed_edit = inputs.attempt.reason == REQUEST_REASON and inputs.attempt.outcome == "failed"
+    if condition is None or not is_failed_edit or inputs.has_acme_client:
+        return condition
+    advice = "The edit was not applied. Edit the certificate again, or dismiss the alert to keep the current settings."
+    return replace(condition, advice=f"{advice} {condition.advice}" if condition.runbook_key else advice)
 
 
 def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:

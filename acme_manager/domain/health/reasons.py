@@ -177,7 +177,10 @@ def iter_obstacle_reasons(
         if obstacle.limits_validity and obstacle.works_until < unix_now + FORECAST_HORIZON_SECONDS:
             expiry = min(expiry, obstacle.works_until)
         if expiry < NEVER:
-            yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC))
+            label = ""
+            if unix_now < obstacle.works_until <= expiry:
+                label = f"Renewal blocked from {datetime.fromtimestamp(obstacle.works_until, UTC):%-d %b}"
+            yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC), label=label)
 
 
 def compute_expiry_warning_time(begins: float, ends: float, *, is_managed: bool = False) -> float:

@@ -49,6 +49,8 @@ class CertificateFixes:
     def choose(self, case: CertificateProblem) -> Fix:
         """Return the steps that can end a problem, and the page of the related setting."""
         steps = tuple(_iter_steps(case, is_repeatable=not explain_why_not_repeatable(case, self._attempts)))
+        if is_dismissible(case, self._attempts):
+            steps += (FixStep.DISMISS,)
         if _needs_another_issuer(case.condition, case.issuer, self._unavailable_issuers):
             return prepend_steps(Fix(steps=steps), FixStep.CHANGE_ISSUER)
         cause_fix = self._find_settings_fix(case) or find_credentials_fix(self._context, case.about, case.condition)
@@ -100,6 +102,13 @@ def prepend_blocker(fix: Fix, blocker: Problem, issuer: str) -> Fix:
     return prepend_steps(fix, FixStep.CHANGE_ISSUER) if blocker.key == ISSUER_ALERT_PREFIX + issuer else fix
 
 
+def is_dismissible(case: CertificateProblem, attempts: IssuanceAttemptLog) -> bool:
+    """Return True for a failed edit, and for a request or removal that has left no certificate."""
+    if not case.has_certificate:
+        return True
+    return case.condition.code is ConditionCode.REQUEST_FAILED and attempts.has_failed_request(case.id)
+
+
 def explain_why_not_repeatable(case: CertificateProblem, attempts: IssuanceAttemptLog) -> str:
     """Return why the server can't repeat the action that has failed; empty if it can."""
     if case.condition.code is not ConditionCode.REQUEST_FAILED:
@@ -122,7 +131,6 @@ def _iter_steps(case: CertificateProblem, *, is_repeatable: bool) -> Iterator[Fi
         yield from _iter_certificate_steps(case, is_repeatable=is_repeatable)
     else:
         yield FixStep.EDIT_REQUEST if case.condition.code is ConditionCode.REQUEST_FAILED else FixStep.REQUEST_AGAIN
-        yield FixStep.DISMISS
     if is_repeatable:
         yield FixStep.RETRY_ALL
 

@@ -136,7 +136,7 @@ class RenewalObstacleTracker:
     def adapt_health(self, health: Health, reader: Reader) -> Health:
         """Return health that names the obstacles which a reader may see, and has no key of any other obstacle."""
         reasons = tuple(
-            replace(self._build_reason(reason.alert_key, reader), outage_at=reason.outage_at)
+            replace(self._build_reason(reason.alert_key, reader), outage_at=reason.outage_at, label=reason.label)
             if reason.code == ReasonCode.RENEWAL_BLOCKED
             else reason
             for reason in health.reasons

@@ -49,6 +49,7 @@ from acme_manager.errors import (
     Conflict,
     EditConflict,
     InvalidRequest,
+    OperationInProgress,
     StaleVersion,
 )
 from acme_manager.issuance.manual import MANUAL_ORDER_MESSAGE
@@ -603,7 +604,12 @@ class CertificateService(CertificateReader):
         versions: Container[str] | None,
         _job: Job[StoredCertificate],
     ) -> StoredCertificate:
-        """Store new metadata. If `revoke` gives a reason, also revoke the versions that the certificate replaced."""
+        """Store new metadata. If `revoke` gives a reason, also revoke the versions that the certificate replaced.
+
+        Saving the current settings takes back a failed edit. A change of metadata says nothing about that edit.
+        """
+        previous = self._store.get_metadata(requested.id)
+        is_unchanged = changes.copy_editable_metadata(requested, previous) == previous
 
         def apply_metadata(current: Certificate) -> Certificate:
             updated = changes.copy_editable_metadata(requested, current)
@@ -614,7 +620,25 @@ class CertificateService(CertificateReader):
         stored = await self._write_metadata(requested.id, apply_metadata)
         if revoke is not None:
             await self._revocations.revoke_replaced(requested.id, revoke)
+        elif is_unchanged and self._attempts.has_failed_request(requested.id):
+            with suppress(CertificateExists, OperationInProgress):  # a later order replaces the failure
+                await self.dismiss_failed_edit(requested.id)
         return stored
+
+    async def dismiss_failed_edit(self, id: CertificateId) -> None:
+        """Withdraw the order of a failed edit, and delete its attempts. Renewals and revocations are not affected."""
+
+        async def withdraw_edit(_job: Job[None]) -> None:
+            await self._deps.jobs.wait_until_admitted()  # the order's record is known then
+            await self._issuing.open_orders.withdraw(id)
+            self._attempts.delete_failed_requests(id)
+
+        await self._deps.jobs.wait_until_open()
+        if not self._attempts.has_failed_request(id):
+            raise CertificateExists(id.key)
+        if self._deps.jobs.is_running(id.key):
+            raise OperationInProgress
+        await self._deps.jobs.start_or_join(id.key, "dismiss", withdraw_edit).wait_for_result()
 
     async def change_labels(
         self, id: CertificateId, add: Collection[str], remove: Collection[str]

@@ -388,7 +388,7 @@ class DeletionService:
         if not self.certificates.get_visible_attempts(id, access):
             self.certificates.get_metadata(id, access)
         if self.deps.state.certificates.get(id.key) is not None:
-            await self._dismiss_failed_edit(id)
+            await self.certificates.dismiss_failed_edit(id)
             return
         if self.deps.jobs.is_running(id.key) and not self.deps.jobs.is_waiting_for_ca(id.key):
             raise OperationInProgress
@@ -397,21 +397,6 @@ class DeletionService:
         await self.deps.jobs.start_or_join(
             id.key, "dismiss", partial(self._withdraw_order_and_attempts, id), supersedes=True
         ).wait_for_result()
-
-    async def _dismiss_failed_edit(self, id: CertificateId) -> None:
-        """Withdraw the order of a failed edit, and delete its attempts. Renewals and revocations are not affected."""
-
-        async def withdraw_edit(_job: Job[None]) -> None:
-            await self.deps.jobs.wait_until_admitted()  # the order's record is known then
-            await self.issuing.open_orders.withdraw(id)
-            self.issuing.attempts.delete_failed_requests(id)
-
-        await self.deps.jobs.wait_until_open()
-        if not self.issuing.attempts.has_failed_request(id):
-            raise CertificateExists(id.key)
-        if self.deps.jobs.is_running(id.key):
-            raise OperationInProgress
-        await self.deps.jobs.start_or_join(id.key, "dismiss", withdraw_edit).wait_for_result()
 
     async def _delete_without_revoking(self, id: CertificateId, deletion: Deletion, _job: Job[None]) -> None:
         await self.issuing.open_orders.withdraw(id)

@@ -229,6 +229,8 @@ class ImpactAnalyzer:
             async for holder in CooperativeIterator(await self.holders.list_holders(certificate, relation, now)):
                 if can_follow and holder.follows_rename:
                     continue
+                if action is ImpactAction.RENAME and holder.is_manual_copy:  # no program requests the old name
+                    continue
                 gets_new_version = (
                     holder.installs_new_versions if action is ImpactAction.REPLACE else holder.orders_again
                 )

@@ -104,6 +104,8 @@ def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
     names = split_comma_list(f"{fields.pop('domain')},{fields.pop('san')}")
     labels = fields.pop("labels").split(",")
     days = fields.pop("days")
+    if not (certificate.csr or certificate.imported):
+        fields["key_type"] = _effective_key_type(certificate).lower()
     return {
         "names": names,
         "labels": [label.strip() for label in labels if label.strip()],

@@ -53,6 +53,7 @@ from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.domain.orders.http_challenge import describe_challenge
+from acme_manager.domain.problems.problem import FixStep
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
 from acme_manager.domain.versions.check import EXPIRED_VERSION_WARNING
 from acme_manager.errors import (
@@ -280,6 +281,7 @@ async def _build_actions_context(
         "permitted": permitted,
         "cause": describe_renewal_cause(viewer, entry, cause) if cause else None,
         "cause_action": cause_action,
+        "offers_dismissal": permitted.dismiss and FixStep.DISMISS in fix.steps,
         "version_warnings": [warning for warning in stored.warnings if warning != EXPIRED_VERSION_WARNING],
         "primary_action": step.name.lower() if step else default_action,
         "is_ordering": is_ordering,

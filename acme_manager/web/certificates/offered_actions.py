@@ -23,6 +23,7 @@ class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):
     renew: bool
     move: bool
     delete: bool
+    dismiss: bool
     add_host: bool
 
 
@@ -41,6 +42,7 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
         renew=may_update and not is_ordering and is_renewed_by_server,
         move=may_update and is_renewed_by_server and can_move_from_issuer(viewer, certificate.next_issuer),
         delete=has_session and viewer.can_change_certificate(Scope.DELETE, entry.id),
+        dismiss=has_session and viewer.can_change_certificate(Scope.CREATE, entry.id),
         add_host=has_session and viewer.can_manage_tokens(certificate.owner),
     )
 

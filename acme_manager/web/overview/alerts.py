@@ -223,7 +223,7 @@ def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProb
     if group.count > 1:
         steps = list(_iter_group_actions(viewer, alert.roots, group))
     elif _may_change(viewer, Scope.UPDATE if first.has_certificate else Scope.CREATE, first.id):
-        steps = list(_iter_step_actions(fix.steps, first))
+        steps = list(_iter_step_actions(viewer, fix.steps, first))
         if FixStep.REPLACE_KEY in fix.steps:
             yield AlertAction("Replace key…", build_certificate_page_url(first.id, "certificate-replace-key"))
     cause_action = find_cause_action(viewer, fix)
@@ -242,14 +242,14 @@ def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProb
         yield _build_page_action(page, fix.action if viewer.admin else "")
 
 
-def _iter_step_actions(steps: Iterable[FixStep], case: CertificateProblem) -> Iterator[AlertAction]:
+def _iter_step_actions(viewer: Viewer, steps: Iterable[FixStep], case: CertificateProblem) -> Iterator[AlertAction]:
     fields = build_certificate_query_params(case.id)
     for step in steps:
         if step is FixStep.EDIT_REQUEST:
             yield AlertAction("Edit the request", build_retry_request_url(case.id))
         elif step is FixStep.REQUEST_AGAIN:
             yield AlertAction("Request again", build_retry_request_url(case.id))
-        elif step is FixStep.DISMISS:
+        elif step is FixStep.DISMISS and _may_change(viewer, Scope.CREATE, case.id):
             yield AlertAction("Dismiss", "certificate-dismiss", fields)
         elif step is FixStep.EDIT:
             yield AlertAction("Edit certificate", build_certificate_page_url(case.id, "certificate-update"))

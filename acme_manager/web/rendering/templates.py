@@ -39,7 +39,7 @@ _INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
 FLASH_MESSAGES: Mapping[str, str] = {
     "requested": "The certificate has been requested. You can follow the progress below.",
     "order-cancelled": "The order has been cancelled.",
-    "dismissed": "The alert has been dismissed. You can request the certificate again at any time.",
+    "dismissed": "The alert has been dismissed. You can repeat the request at any time.",
     "queued-request-removed": "The certificate request has been removed. Its approval requests are unchanged.",
     "install-command-cancelled": "The install command was cancelled.",
     "endpoint-saved": "Saved. The result of the first check appears on this page.",
@@ -59,7 +59,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "retrying": "All certificates that failed with this error are being retried, within the CAs' rate limits.",
     "renewing": "The renewal has started. The current certificate stays in use until the new one is ready.",
     "changed": "The certificate has been updated.",
-    "changing": "Your changes have been saved, and a new certificate has been ordered. The progress is shown below.",
+    "changing": "A new certificate has been ordered. Your changes apply once it is issued.",
     "imported": "The certificate has been imported.",
     "new-key-required": "Get a new CSR, import its certificate, and revoke the old certificate at its CA.",
     "csr-canceled": "The CSR has been canceled.",

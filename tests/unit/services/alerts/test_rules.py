@@ -198,6 +198,8 @@ async def test_predicted_outage_is_the_same_in_totals_health_forecast_and_alerts
             forecast = await site.call("GET", "forecast", reader)
             alerts = await site.call("GET", "alerts", reader)
             (reason,) = rows[0]["health"]["reasons"]
+            start = "" if cause == "rate limits" else f" from {NOW + timedelta(days=5):%-d %b}"
+            assert rows[0]["display_status"]["reason"] == f"Renewal blocked{start}"
             assert (await site.call("GET", "status", reader))["health"]["at_risk"] == len(rows)
             assert (reason["outage_at"], reason["message"]) == (forecast["until"], f"{forecast['reason']}.")
             assert [alert["outage_at"] for alert in alerts] == ([reason["outage_at"]] if has_alert else [])

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import load_key_and_cer
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.services.impact.model import ImpactAction
 from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.helpers import csr_for
@@ -130,3 +131,6 @@ async def test_download_in_a_browser_is_a_manual_copy() -> None:
         await api.services.activity.fetches.flush()
         fetches = api.services.activity.fetches.latest_fetches(stored.certificate.id)
         assert {fetch.program: fetch.is_manual for fetch in fetches} == {"manual-download": True, "curl/8.5.0": False}
+        (script,) = await api.services.impact.list_dependents(stored.certificate, ImpactAction.RENAME)
+        assert script.name.startswith("curl")
+        assert len(await api.services.impact.list_dependents(stored.certificate, ImpactAction.DELETE)) == 2

@@ -132,7 +132,7 @@ async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_p
             edit = {"issuer": "test", "domain": DOMAIN, "san": "more.shop.example"}
             await Caller(scene, Principal.PLAIN_TOKEN).send("PUT", "/certificate", edit, 500)
             (alert,) = await cli.json("alert list refuses")
-            assert alert["actions"] == []
+            assert [action["name"] for action in alert["actions"]] == ["dismiss"]
             assert "a failed change can't be retried" in await cli.text(f"alert retry {alert['id']}", expect=1)
 
 

@@ -1,0 +1,68 @@
+"""The alert about a failed edit ends when the user takes the edit back, in the web UI, the CLI and the API."""
+
+from __future__ import annotations
+
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.errors import IssuanceFailed
+from tests.unit.access.scene import DOMAIN, open_scene
+from tests.unit.admin_cli.cli import Cli
+from tests.unit.api.served import serving
+from tests.unit.api.world import open_api
+from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.web.browser import owner
+
+QUERY = "owner=alice&issuer=test&domain=example.com"
+TYPO = "wwww.shop.example"
+
+
+async def refuse(_step):
+    raise IssuanceFailed(f"the CA refuses {TYPO}")
+
+
+@pytest.mark.parametrize(
+    ("address", "form"),
+    [
+        ("", "certificate-dismiss"),
+        (f"certificate?{QUERY}", "certificate-dismiss"),
+        (f"certificate-update?{QUERY}", "certificate-update"),
+    ],
+)
+async def test_form_ends_the_alert(monkeypatch, address, form):
+    async with open_api() as api:
+        stored = await api.world.certificates.request(ALICE, certificate_params())
+        monkeypatch.setattr(api.world.ca, "_before", refuse)
+        with pytest.raises(IssuanceFailed):
+            await api.world.certificates.update(ALICE, certificate_params(san="wwww.example.com"))
+        alice = await owner(api)
+        assert "The edit was not applied" in (await alice.get()).root.text
+        await alice.submit((await alice.get(address)).form(form))
+        assert "Request failed" not in (await alice.get()).root.text
+        assert not (await alice.get(f"certificate?{QUERY}")).has_form("certificate-dismiss")
+        assert await api.world.certificates.get(stored.certificate.id) == stored
+
+
+async def test_commands_end_the_alert_but_an_unrelated_edit_does_not(tmp_path, monkeypatch):
+    update = f"certificate update {DOMAIN} --yes"
+    with capture_logs():
+        async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
+            cli = Cli(scene, server.url)
+            monkeypatch.setattr(scene.world.ca, "_before", refuse)
+            for correction in ("alert dismiss {id}", f"{update} --domain {DOMAIN}", f"{update} --remove-domain {TYPO}"):
+                await cli.run(f"{update} --add-domain {TYPO}", expect=1)
+                await cli.run(f"{update} --add-label run={len(correction)}")
+                await cli.run(f"{update} --remove-domain {TYPO[1:]}x", expect=2)
+                (alert,) = await cli.json("alert list refuses")
+                await cli.run(correction.format(id=alert["id"]))
+                assert await cli.json("alert list refuses") == []
+            await cli.run(f"{update} --remove-domain {TYPO}", expect=2)
+            assert "key_type: ec256 -> ec384" in await cli.text(f"{update} --key-type ec384 --dry-run")
+
+
+async def test_audit_detail_names_the_default_key_type():
+    async with open_api() as api:
+        await api.world.certificates.request(ALICE, certificate_params())
+        details = []
+        await api.world.certificates.update(ALICE, certificate_params(key_type="ec384"), on_changes=details.append)
+        assert "key type: ec256" in details[0]
