@@ -343,7 +343,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         acme, endpoint = create_acme_server(deps, services, acme_clients)
 
         server_certificates = [
-            tls_order.create_certificate_tracker(deps.state, services.certificates.actions),
+            tls_order.create_certificate_tracker(deps.state, services.certificates.actions, services.preflight),
             *([endpoint.certificate] if endpoint else []),
         ]
         tls_subscriber = register_tls_tasks(

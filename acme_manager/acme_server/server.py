@@ -65,6 +65,7 @@ from acme_manager.services.certificate_store.versions import (
 )
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
+from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services
@@ -425,7 +426,9 @@ def _parse_revocation_reason(code: object) -> RevocationReason | None:
 class AcmeTlsEndpoint:
     """Provides the ACME server's listener, and keeps the TLS certificate for new connections up to date."""
 
-    def __init__(self, server: AcmeServer, state: ClusterState, certificates: CertificateService) -> None:
+    def __init__(
+        self, server: AcmeServer, state: ClusterState, certificates: CertificateService, preflight: PreflightChecker
+    ) -> None:
         self._server = server
         self._context: ssl.SSLContext | None = None
         self._context_ready = trio.Event()
@@ -434,6 +437,7 @@ class AcmeTlsEndpoint:
             state=state,
             settings=server.settings,
             certificates=certificates,
+            preflight=preflight,
             desired_params=self._build_certificate_params,
             install=self._install_certificate,
         )
@@ -489,4 +493,4 @@ def create_acme_server(
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(acme.master_secret.preload_with_retries))
     tasks.on_leader.add_loops(acme.order_processor)
     tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "ACME clients", acme.clean_up_expired_records)
-    return acme, AcmeTlsEndpoint(acme, deps.state, services.certificates.actions)
+    return acme, AcmeTlsEndpoint(acme, deps.state, services.certificates.actions, services.preflight)

@@ -217,7 +217,7 @@ async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) ->
 
 def _build_unavailable_action_error(alert_id: str) -> Conflict:
     return Conflict(
-        f"the alert '{alert_id}' does not offer this action: GET /api/v1/alerts/{alert_id} shows its remedy and actions"
+        f"the alert '{alert_id}' does not offer this action: to see its fix, run 'acme-manager alert show {alert_id}'"
     )
 
 

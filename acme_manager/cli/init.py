@@ -38,7 +38,7 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import AcmeManagerError, make_flag_error, make_setting_error
 from acme_manager.http01.external_store import HTTP01
-from acme_manager.http01.reachability import check_http01_reachability
+from acme_manager.http01.reachability import EXTERNAL_REDIRECT, check_http01_reachability
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.preflight.dns import check_challenge_addresses
 from acme_manager.setup.files import ServerInstallationPaths, write_config_file_atomically
@@ -490,9 +490,15 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
         return
     lookup = DnsLookup(config.dns)
     identifiers = list(map(parse_identifier, names))
+    # Stored DNS credentials are known only to the running server.
+    dns_hint = "If the server has DNS credentials for all names, it uses DNS-01 instead"
     for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, check_http01_reachability):
         if result.ok is False:
             raise make_flag_error(
-                "-names", f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with -check=false"
+                "-names",
+                f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with -check=false. "
+                f"{dns_hint}, and you can skip the check",
             )
         print(": ".join(filter(None, (result.detail, result.remedy))))
+        if result.remedy and EXTERNAL_REDIRECT not in result.detail:
+            print(f"{dns_hint}.")

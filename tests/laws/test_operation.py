@@ -248,7 +248,7 @@ def test_replacement_gets_requested_key_type() -> None:
         since=BEGAN,
     )
     requirements = compute_bulk_requirements([operation], Certificate(issued_at=BEGAN - 1), RenewalState())
-    assert (requirements.force_reason, requirements.new_key_type) == ("bulk operation 7: replace", "ec256")
+    assert (requirements.force_reason, requirements.new_key_type) == ("key replacement (operation 7)", "ec256")
     assert (requirements.scheduled_at, requirements.respect_calendar, requirements.move_to) == (0, False, "")
     both = [attrs.evolve(operation, id="8", new_key_type=""), operation]
     assert compute_bulk_requirements(both, Certificate(issued_at=BEGAN - 1), RenewalState()).new_key_type == "ec256"

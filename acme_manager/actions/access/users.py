@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 from datetime import datetime
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -14,6 +15,7 @@ from acme_manager.domain.refs import ObjectKind, Ref, generate_uid
 from acme_manager.errors import InvalidRequest, NotAuthenticated
 from acme_manager.http_server.endpoint import get_public_server_url
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.no_proxy import is_local_host
 from acme_manager.services.access.user_management import INVALID_LINK_MESSAGE, ActingAdministrator, UserStatus
 from acme_manager.services.access.users import User, UserRole
 
@@ -34,10 +36,14 @@ class UserResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UserInvitationResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A user, and the single-use `link` to send to that user. The link is shown only once."""
+    """A user, and the single-use `link` to send to that user. The link is shown only once.
+
+    `warnings` are the reasons why the link may not work for that user.
+    """
 
     user: UserResponse
     link: str
+    warnings: list[str]
 
 
 class UserKeyResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,4 +137,8 @@ def _describe_user(user: User) -> UserResponse:
 
 def _describe_invitation(user: User, code: InvitationCode) -> UserInvitationResponse:
     link = f"{get_public_server_url()}/ui/invitation?code={code.text}"
-    return UserInvitationResponse(user=_describe_user(user), link=link)
+    warnings = []
+    host = urlsplit(link).hostname or ""
+    if is_local_host(host):
+        warnings.append(f"The link works only on the server itself. Replace {host} with the server's name.")
+    return UserInvitationResponse(user=_describe_user(user), link=link, warnings=warnings)

@@ -10,6 +10,7 @@ import attrs
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_effective_challenge
+from acme_manager.actions.certificates.duplicates import find_same_certificate
 from acme_manager.config.model import AUTO
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
@@ -69,6 +70,10 @@ async def complete_request(
             notes.append(PreflightResult(check="issuer", ok=None, detail=f"the issuer '{params.issuer}' is used"))
     if params.dns_challenge or params.http_challenge:
         return params, notes
+    existing = find_same_certificate(viewer, caller, params)
+    if existing and existing.dns_challenge and existing.issuer == params.issuer:
+        # A repeated request is refused, but its dry run must check the challenge that the certificate uses.
+        return attrs.evolve(params, dns_challenge=existing.dns_challenge), notes
     provider = await choose_wildcard_challenge(viewer, caller, params)
     reason = "a wildcard needs DNS-01"
     if (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.output import Columns, print_line, print_note, print_section
 from acme_manager.admin_cli.text import format_count, format_relative_time, format_time
 from acme_manager.object_ids import DEFAULT_OWNER
@@ -36,7 +37,7 @@ _ACCOUNT_COLUMNS: Columns = {
 }
 _INSTALL_COMMAND_COLUMNS: Columns = {
     "ID": "id",
-    "Certificate": "certificate_id",
+    "Certificate": lambda command: format_id(command["certificate_id"]),
     "Expires": lambda command: format_relative_time(command["expires_at"]),
 }
 
@@ -93,7 +94,10 @@ def print_access_review(review: JsonObject) -> None:
 
 
 def _print_certificates(heading: str, certificates: JsonObject) -> None:
-    rows = [{"id": certificate_id} for certificate_id in certificates["ids"]]
+    labels = [format_id(certificate_id) for certificate_id in certificates["ids"]]
+    if len(set(labels)) < len(set(certificates["ids"])):  # only the issuer tells some certificates apart
+        labels = certificates["ids"]
+    rows = [{"id": label} for label in labels]
     print_section(heading, rows, {"Certificate": "id"})
     if certificates["total"] > len(rows):
         print_line(f"These are the first {len(rows):,} of {certificates['total']:,}.")

@@ -31,7 +31,8 @@ from acme_manager.admin_cli.overwriting import check_overwrite
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command
 
-_SECRET_PARTS = frozenset({"key", "pkcs12"})
+_SECRET_PARTS = frozenset({"key", "combined", "pkcs12"})
+_PKCS12_SUFFIXES = (".pfx", ".p12")
 
 
 @command(
@@ -40,15 +41,15 @@ _SECRET_PARTS = frozenset({"key", "pkcs12"})
     # Writes www.example.com.crt and www.example.com.key
     acme-manager certificate download www.example.com
     # A .pfx file for Windows, IIS or Java; asks for a password
-    acme-manager certificate download www.example.com --part pkcs12 -o www.pfx
+    acme-manager certificate download www.example.com -o www.pfx
     acme-manager certificate download www.example.com --part leaf | openssl x509 -noout -text
     """,
 )
 @certificate_argument
 @click.option(
     "--part",
-    type=click.Choice(["leaf", "chain", "fullchain", "key", "pkcs12"]),
-    help="Get only this file. pkcs12 (.pfx, .p12) has the key, the certificate and the chain.",
+    type=click.Choice(["leaf", "chain", "fullchain", "key", "combined", "pkcs12"]),
+    help="Get only this file. combined (PEM, for HAProxy) and pkcs12 (.pfx, .p12) have the key and the full chain.",
 )
 @click.option(
     "-o",
@@ -70,6 +71,7 @@ def download_certificate(
     administrator gets the key only if the server has the setting common.admin_key_downloads. Renewals don't update
     downloaded files: to keep a host up to date, use 'acme-manager host add'.
     """
+    part = part or _infer_part(Path(output or ""))
     if part != "pkcs12" and (password_file or legacy):
         raise InvalidInput("--password-file and --legacy need --part pkcs12")
     to_standard_output = output == STANDARD_STREAM or (output is None and part is not None)
@@ -90,8 +92,9 @@ def download_certificate(
         client = _choose_client_for_key(session, reference)
         password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
         content = _fetch_pkcs12(client, reference, password, legacy=legacy)
-    elif part == "key":
-        content = _fetch_private_key(session, reference)
+    elif part in _SECRET_PARTS:
+        key, fullchain = _fetch_key_and_chain(session, reference)
+        content = key if part == "key" else key.rstrip() + b"\n" + fullchain
     else:
         content = _fetch_public_part(session.client, reference, part)
     if not to_standard_output:
@@ -106,9 +109,16 @@ def download_certificate(
         print_or_save([content], STANDARD_STREAM)
 
 
+def _infer_part(output: Path) -> str | None:
+    return "pkcs12" if output.suffix.lower() in _PKCS12_SUFFIXES and not output.is_dir() else None
+
+
 def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *, yes: bool) -> None:
     if not folder.is_dir():
-        raise InvalidInput(f"{folder} is not a folder", "Create the folder, or add --part to write a single file.")
+        raise InvalidInput(
+            f"{folder} is not a folder",
+            "Create the folder. For a single file, add --part with fullchain, key, combined or pkcs12.",
+        )
     stem = re.sub(r"^[.-]|[^A-Za-z0-9._-]", "_", reference.name or reference.domain)
     certificate_path = folder / f"{stem}.crt"
     key_path = folder / f"{stem}.key"
@@ -208,15 +218,15 @@ def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) 
     return client.request("GET", "/certificates/download", query={**reference.query, "part": part}).content
 
 
-def _fetch_private_key(session: Session, reference: CertificateRef) -> bytes:
+def _fetch_key_and_chain(session: Session, reference: CertificateRef) -> tuple[bytes, bytes]:
     client = _choose_client_for_key(session, reference)
     fetch_pair = _fetch_pair_with_api_key if client.is_admin else _fetch_pair_with_token
-    key, _ = fetch_pair(client, reference)
+    key, fullchain = fetch_pair(client, reference)
     if not key:
         raise CliError(
             f"the server has no private key for {reference.label}", "The key is on the host that created the CSR."
         )
-    return key
+    return key, fullchain
 
 
 def _fetch_pkcs12(client: ApiClient, reference: CertificateRef, password: str, *, legacy: bool) -> bytes:

@@ -17,6 +17,7 @@ _REPLACEABLE_KINDS_BY_PART = {
     "chain": {SecretKind.KEY_AND_CERTIFICATE},
     "fullchain": {SecretKind.KEY_AND_CERTIFICATE},
     "key": {SecretKind.KEY_AND_CERTIFICATE, SecretKind.PRIVATE_KEY},
+    "combined": {SecretKind.KEY_AND_CERTIFICATE},
     "pkcs12": {SecretKind.PKCS12},
 }
 _PEM_KEY_START = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY-----")

@@ -154,8 +154,7 @@ def request_certificate(
         print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")
     prepared = _prepare_request(client, owner, body)
     body |= {field: prepared[field] for field in ("issuer", "dns_challenge") if prepared.get(field)}
-    for note in prepared.get("notes", ()):
-        print_note(f"Note: {note}.")
+    _print_notes_and_warnings(prepared)
     # The server has made no choice, or is too old to choose.
     if "issuer" not in body:
         body["issuer"] = _choose_issuer(client, owner)
@@ -469,6 +468,13 @@ def _prepare_request(client: ApiClient, owner: str | None, body: JsonObject) -> 
         if error.status == HTTPStatus.UNAUTHORIZED:
             raise
         return {}  # the request itself reports the error, and records it in the audit log
+
+
+def _print_notes_and_warnings(prepared: JsonObject) -> None:
+    for note in prepared.get("notes", ()):
+        print_note(f"Note: {note}.")
+    for warning in prepared.get("warnings", ()):
+        print_note(f"Warning: {warning}", "yellow")
 
 
 def _report_blockers(blockers: list[JsonObject], *, stop: bool) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlsplit
 
 import click
 
@@ -23,7 +22,6 @@ from acme_manager.admin_cli.options import combine_options, limit_option, list_o
 from acme_manager.admin_cli.output import Columns, confirm, print_json, print_line, print_note, print_section
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time
-from acme_manager.no_proxy import is_local_host
 
 _ROLES = click.Choice(["viewer", "administrator", "admin"])
 _ROLE_HELP = "A viewer changes nothing, and gets no private keys."
@@ -115,7 +113,8 @@ def remove_user(ctx: click.Context, /, name: str, **options: Any) -> None:
 
     The command first shows these credentials. Certificates stay valid.
     """
-    ctx.invoke(offboard_user, name=_find_user(ctx.obj, name)["name"], key_holder=True, force=False, **options)
+    user = _find_user(ctx.obj, name)
+    ctx.invoke(offboard_user, name=user["name"], key_holder=True, is_invited=True, force=False, **options)
 
 
 def _expand_role(role: str) -> str:
@@ -140,8 +139,8 @@ def _print_invitation(session: Session, invitation: JsonObject) -> None:
     user = invitation["user"]
     print_note(f"Send this link to {user['name']} ({user['role']}). It works once, and expires after three days:")
     print_line(invitation["link"])
-    if is_local_host(urlsplit(invitation["link"]).hostname or ""):
-        print_note("The link's address works only on this machine. Replace it with the server's name.", "yellow")
+    for warning in invitation.get("warnings", ()):
+        print_note(warning, "yellow")
 
 
 @group.command(
@@ -158,7 +157,9 @@ def _print_invitation(session: Session, invitation: JsonObject) -> None:
 @click.option("--force", is_flag=True, help="Offboard a person of whom the server has no record.")
 @confirmation_options
 @click.pass_obj
-def offboard_user(session: Session, /, name: str, key_holder: bool, yes: bool, **options: Any) -> None:
+def offboard_user(
+    session: Session, /, name: str, key_holder: bool, yes: bool, is_invited: bool = False, **options: Any
+) -> None:
     """End a person's sessions, tokens, ACME accounts and install commands.
 
     The command first shows everything that the person has obtained, including the private keys that they could have
@@ -186,13 +187,15 @@ def offboard_user(session: Session, /, name: str, key_holder: bool, yes: bool, *
         )
     kept_ids = {*options["hand_over"], *(ids_in_use if options["in_use"] == "hand-over" else ())}
     exception = f", except {len(kept_ids)} that you take over" if kept_ids else ""
-    confirm(f"Offboard {name}, and end their credentials permanently{exception}?", yes=yes)
+    confirm(
+        f"{'Remove' if is_invited else 'Offboard'} {name}, and end their credentials permanently{exception}?", yes=yes
+    )
     body = {**person, **options, "in_use": (options["in_use"] or "").replace("-", "_")}
     result = client.post("/users/offboard", body)
     if session.json:
         print_json(result)
     else:
-        _print_result(name, result)
+        _print_result(name, result, is_invited=is_invited)
     if result["error"]:
         raise CliError(result["error"])
 
@@ -202,10 +205,14 @@ def _list_ids_in_use(review: JsonObject) -> set[str]:
     return token_ids | {account["id"] for account in review["acme_accounts"] if account["certificates"]}
 
 
-def _print_result(name: str, result: JsonObject) -> None:
-    outcome = f"The offboarding of {name} is incomplete" if result["error"] else f"Offboarded {name}"
-    ended = format_count(len(result["ended"]), "credential")
-    print_line(f"{outcome}: {ended} ended, {len(result['handed_over'])} handed over.")
+def _print_result(name: str, result: JsonObject, *, is_invited: bool) -> None:
+    outcome = f"Removed {name}" if is_invited else f"Offboarded {name}"
+    if result["error"]:
+        outcome = f"The {'removal' if is_invited else 'offboarding'} of {name} is incomplete"
+    if result["ended"] or result["handed_over"] or not is_invited:
+        ended = format_count(len(result["ended"]), "credential")
+        outcome += f": {ended} ended, {len(result['handed_over'])} handed over"
+    print_line(f"{outcome}.")
     for secret in result["new_secrets"]:
         users = ", ".join(secret["hosts"]) or "the programs that use the token"
         print_line(f"The token {secret['id']} has a new secret, which is shown only now. Give it to {users}:")

@@ -17,6 +17,7 @@ from acme_manager.actions.access.owners import check_new_owner
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.actions.certificates.cancellation import cancel_running_order
 from acme_manager.actions.certificates.deleted import restore_deleted_certificate
+from acme_manager.actions.certificates.duplicates import list_duplicate_warnings
 from acme_manager.actions.certificates.listing import (
     CertificateListQuery,
     CertificateListRequest,
@@ -725,6 +726,7 @@ async def prepare_certificate_request() -> Response:
             issuer=params.issuer,
             dns_challenge=params.dns_challenge,
             notes=[note.detail for note in notes],
+            warnings=await list_duplicate_warnings(viewer, caller, params),
             blockers=[build_struct_from_attributes(PreflightCheckResponse, blocker) for blocker in blockers],
         )
     )

@@ -118,12 +118,14 @@ class PreflightReportResponse(msgspec.Struct, frozen=True, kw_only=True):
 class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The `issuer` and `dns_challenge` for a request, which are empty if the server has made no choice.
 
-    `notes` explain the choices. `blockers` are the DNS faults that would make the CA refuse the order.
+    `notes` explain the choices. `blockers` are the DNS faults that would make the CA refuse the order. `warnings`
+    name the certificates that already cover the requested names.
     """
 
     issuer: str
     dns_challenge: str
     notes: list[str]
+    warnings: list[str]
     blockers: list[PreflightCheckResponse]
 
 

@@ -385,8 +385,14 @@ def compute_bulk_requirements(
         if operation.revoke
     ]
     earliest = min(renewing, key=lambda operation: operation.compute_scheduled_time(certificate), default=None)
+    if earliest is None or hold_reason:
+        force_reason = ""
+    elif earliest.kind is BulkOperationKind.REPLACE:  # often of a single certificate
+        force_reason = f"key replacement (operation {earliest.id})"
+    else:
+        force_reason = f"bulk operation {earliest.id}: {earliest.kind}"
     return BulkOperationRequirements(
-        force_reason=f"bulk operation {earliest.id}: {earliest.kind}" if earliest and not hold_reason else "",
+        force_reason=force_reason,
         scheduled_at=earliest.compute_scheduled_time(certificate) if earliest else 0,
         respect_calendar=earliest is not None and earliest.calm,
         hold_reason=hold_reason,

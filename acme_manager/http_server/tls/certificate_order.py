@@ -24,6 +24,7 @@ from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from acme_manager.services.health.file_expiry import CertificateFileExpiryMonitor, CertificateSource
+from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import ConfigSubscriber, Settings
@@ -68,7 +69,7 @@ class ApiCertificateInstaller:
             )
 
     def create_certificate_tracker(
-        self, state: ClusterState, certificates: CertificateService
+        self, state: ClusterState, certificates: CertificateService, preflight: PreflightChecker
     ) -> ManagedServerCertificate:
         """Return the object that orders the API's certificate and installs each new version."""
         return ManagedServerCertificate(
@@ -76,6 +77,7 @@ class ApiCertificateInstaller:
             state=state,
             settings=self.settings,
             certificates=certificates,
+            preflight=preflight,
             desired_params=self._build_certificate_params,
             install=self._install_and_save_copy,
         )

@@ -9,6 +9,7 @@ import attrs
 import structlog
 import trio
 
+from acme_manager.config.model import AUTO
 from acme_manager.domain.certificates.certificate import (
     METADATA_ONLY_FIELDS,
     SERVER_OWNER,
@@ -24,6 +25,7 @@ from acme_manager.errors import AcmeManagerError, InvalidRequest, IssuanceFailed
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.services.certificates.actions import SERVER_CALLER, CertificateService
 from acme_manager.services.issuers.issuers import NO_ISSUER_MESSAGE
+from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
@@ -50,6 +52,7 @@ class ManagedServerCertificate:
     state: ClusterState
     settings: Settings
     certificates: CertificateService
+    preflight: PreflightChecker
     desired_params: Callable[[], CertificateParams | None]
     install: Callable[[StoredCertificate], Awaitable[None]]
     _load_wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
@@ -147,9 +150,13 @@ class ManagedServerCertificate:
         params = attrs.evolve(params, issuer=params.issuer or self.settings.default_issuer_for(current))
         if not params.issuer:
             raise InvalidRequest(NO_ISSUER_MESSAGE, "issuer")
+        if current is not None and _matches_request(current, params):
+            return
+        if await self.preflight.prefers_dns_challenge(SERVER_CALLER, params):
+            params = attrs.evolve(params, dns_challenge=AUTO)
         if current is None:
             await self.certificates.request(SERVER_CALLER, params)
-        elif not _matches_request(current, params):
+        else:
             preserved_fields = {name: getattr(current, name) for name in (*METADATA_ONLY_FIELDS, "profile", "key_type")}
             await self.certificates.update(SERVER_CALLER, attrs.evolve(params, **preserved_fields))
 

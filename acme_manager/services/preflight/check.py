@@ -370,7 +370,7 @@ class PreflightChecker:
             ]
         if not request.caller.read_access.covers(existing):
             return [PreflightResult(check="certificate", ok=False, detail=CertificateExists.HIDDEN)]
-        detail = f"'{shorten_id(request.certificate.id.key)}' already exists: this is an update"
+        detail = f"'{shorten_id(existing.key)}' already exists: a new request is refused, but an update is possible"
         update = PreflightResult(
             check="certificate",
             ok=True,

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from datetime import timedelta
-from operator import itemgetter
 from typing import Any
 
 from msgspec.structs import replace
@@ -31,10 +29,9 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.disclosure import derive_key_identifier
-from acme_manager.domain.certificates.names import clean_pasted_names, domain_to_unicode, parse_identifier
+from acme_manager.domain.certificates.names import clean_pasted_names, domain_to_unicode
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
-from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
@@ -259,22 +256,6 @@ def _is_worth_showing(result: PreflightResult) -> bool:
     if result.ok is None:
         return result.check != "operation"  # undecided on every follower, which the user can't change
     return not (result.ok and result.check in _CHECKS_HIDDEN_IF_OK)
-
-
-async def find_certificates_covering_form_names(viewer: Viewer, form: Form) -> list[tuple[Certificate, float]]:
-    """Return the valid certificates that cover the form's names, with their remaining seconds, longest first."""
-    names = []
-    for text in parse_form_domains(form):
-        with suppress(InvalidRequest):  # the preflight check reports it
-            names.append(parse_identifier(text))
-    now = current_services().clock.now()
-    certificates = await current_services().certificates.actions.find_covering_names(names, viewer.read_access)
-    still_valid = []
-    for certificate in certificates:
-        validity = get_validity_period(certificate)
-        if validity and validity.end > now:
-            still_valid.append((certificate, (validity.end - now).total_seconds()))
-    return sorted(still_valid, key=itemgetter(1), reverse=True)
 
 
 def parse_challenge_fields(form: Form) -> tuple[str, str]:

@@ -20,6 +20,7 @@ from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     find_visible_certificate,
 )
+from acme_manager.actions.certificates.duplicates import find_covering_certificates
 from acme_manager.actions.certificates.rename import preview_rename, rename_with_audit
 from acme_manager.actions.certificates.request_defaults import (
     IssuersByPurpose,
@@ -74,7 +75,6 @@ from acme_manager.web.certificates.form_helpers import (
     build_certificate_baseline_form,
     build_form_fields_context,
     certificate_to_form,
-    find_certificates_covering_form_names,
     get_authorized_certificate,
     parse_certificate_form,
     parse_certificate_id,
@@ -201,7 +201,7 @@ async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response
         requested, notes = await _complete_form(viewer, requested, owner)
     results = [*await run_form_preflight(viewer, requested, owner), *notes]
     duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, requested))
-    overlapping = [] if duplicate else await find_certificates_covering_form_names(viewer, requested)
+    overlapping = [] if duplicate else await find_covering_certificates(viewer, parse_form_domains(requested))
     context = _build_request_form_context(viewer, preselect_purpose(form, issuers), choices, issuers)
     context |= {"preflight_results": results, "duplicate": duplicate, "overlapping": overlapping}
     return await render_page(_REQUEST_TEMPLATE, viewer, **context)

@@ -38,7 +38,7 @@ async def test_a_renewed_certificate_is_used_without_a_restart() -> None:
     ):
         state = server.world.state
         certificates = server.world.certificates
-        endpoint = AcmeTlsEndpoint(server.acme, state, certificates)
+        endpoint = AcmeTlsEndpoint(server.acme, state, certificates, server.world.services.preflight)
         nursery.start_soon(endpoint.certificate.run_load_loop)
         nursery.start_soon(endpoint.certificate.run_order_loop)
         first = await served_serial(endpoint)

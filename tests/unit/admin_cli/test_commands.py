@@ -100,7 +100,11 @@ async def test_administrator_downloads_keys(tmp_path, monkeypatch):
         assert is_private(f"{DOMAIN}.key")
         assert "PRIVATE" not in (tmp_path / f"{DOMAIN}.crt").read_text()
         assert await cli.text(f"{download} --part key") == key.decode()
-        await cli.run(f"{download} --part pkcs12 -o iis.pfx", stdin="correct horse\n")
+        for _ in range(2):
+            await cli.run(f"{download} --part combined -o haproxy.pem --yes")
+        assert (tmp_path / "haproxy.pem").read_bytes() == key + (tmp_path / f"{DOMAIN}.crt").read_bytes()
+        assert is_private("haproxy.pem")
+        await cli.run(f"{download} -o iis.pfx", stdin="correct horse\n")
         assert pkcs12.load_pkcs12((tmp_path / "iis.pfx").read_bytes(), b"correct horse").cert.certificate == leaf
         with case("a server of an earlier release"):
             get = ApiClient.get

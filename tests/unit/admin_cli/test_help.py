@@ -82,7 +82,7 @@ def test_no_option_takes_a_secret():
 
 
 async def test_help_and_typing_errors_need_no_server():
-    assert "--part pkcs12 -o www.pfx" in (await run_cli("help", "certificate", "download")).stdout
+    assert "-o www.pfx" in (await run_cli("help", "certificate", "download")).stdout
     typo = await run_cli("certifcate")
     assert (typo.exit_code, "Did you mean 'certificate'?" in typo.stderr) == (2, True)
     without_login = await run_cli("certificate", "list")

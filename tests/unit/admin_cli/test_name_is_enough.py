@@ -12,13 +12,16 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import DnsCredentials
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.http01 import reachability
+from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.parts.admin_cli import run_cli
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.served import serving
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.services.world import certificate_params
 from tests.unit.web.browser import administrator
 
 DOMAIN = "www.example.org"
@@ -86,6 +89,59 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
         monkeypatch.setattr(site.api.services.preflight.dns, "_credentials", credentials)
         await site.request(interface, DOMAIN)
         assert site.find().dns_challenge == expected
+        if interface == "cli":
+            repeated = await site.run(f"certificate request {DOMAIN} --dry-run")
+            assert ("dns-01" in repeated) is bool(expected)
+            assert "a new request is refused" in repeated
+            assert await order_server_certificate(site.api) == expected
+
+
+async def order_server_certificate(api):
+    """Return the DNS challenge that the server chooses for its own certificate."""
+    tracker = ManagedServerCertificate(
+        purpose="API",
+        state=api.world.state,
+        settings=api.services.settings,
+        certificates=api.world.certificates,
+        preflight=api.services.preflight,
+        desired_params=lambda: certificate_params(domain=DOMAIN, name="API", dns_challenge="", http_challenge=""),
+        install=None,
+    )
+    await tracker._order_if_needed()
+    return api.world.state.certificates.get("acme-server/API").dns_challenge
+
+
+async def test_cli_warns_about_covered_names_and_still_orders():
+    warning = "a certificate for these domains already exists: web"
+    async with open_site() as site:
+        assert "already exists" not in await site.run(f"certificate request example.org {DOMAIN} --name web")
+        assert (await site.run(f"certificate request {DOMAIN} --dry-run")).count(warning) == 1
+        assert warning not in await site.run(f"certificate request {DOMAIN} new.example.org --dry-run", 4)
+        assert warning in await site.run(f"certificate request {DOMAIN}")
+        assert site.find()
+
+
+async def test_both_interfaces_warn_about_a_local_invitation_link():
+    async with open_site() as site:
+        assert "works only on the server itself" in await site.run("user add anna --role administrator")
+        browser = await administrator(site.api)
+        form = (await browser.get("users")).form("users")
+        assert "works only on the server itself" in (await browser.submit(form, name="ben")).text
+
+
+async def test_removal_of_a_user_uses_plain_names():
+    async with open_site() as site:
+        site.configure(common=attrs.evolve(site.api.services.settings.common, admin_key_downloads=True))
+        await site.request("cli", DOMAIN)
+        link = (await site.run("user add anna --role administrator")).splitlines()[0]
+        response = await site.api.client.post("/api/v1/users/accept", json={"code": link.partition("code=")[2]})
+        environ = {"ACME_MANAGER_URL": site.url, "ACME_MANAGER_API_KEY": (await response.get_json())["api_key"]}
+        async with audited(site.api):
+            await run_cli("certificate", "download", DOMAIN, "--part", "key", environ=environ)
+            output = await site.run("user remove anna --yes")
+        assert "Removed anna.\n" in output
+        assert DOMAIN in output
+        assert "default/" not in output
 
 
 @in_both_interfaces

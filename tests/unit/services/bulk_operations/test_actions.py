@@ -72,7 +72,7 @@ async def test_replace_uses_new_keys_ignores_the_calendar_and_revokes_old_certif
         assert len(operating.renewing.ca.placed) == 40
         events = {entry["event"]: entry for entry in logs}
         assert events["operation started"]["selector"] == {"all": True}
-        assert events["certificate issued"]["reason"] == "bulk operation 1: replace"
+        assert events["certificate issued"]["reason"] == "key replacement (operation 1)"
         assert events["operation done"]["id"] == "1"
         assert operating.items("1", "left") is None  # the operation has finished
         await trio.sleep(DAY)
@@ -145,7 +145,7 @@ async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_cloc
         assert (running, progress.total, progress.left, progress.waiting_for_host) == ("running", 1, 1, 1)
         assert (
             state.bulk_requirements_for(get_metadata_for_serial(theirs, "a1")).force_reason
-            == "bulk operation 1: replace"
+            == "key replacement (operation 1)"
         )
         assert state.bulk_requirements_for(theirs).force_reason == ""  # that certificate was not selected
         state.publish_certificate(replace(theirs, others=f"a1:1:{until}:replaced"))

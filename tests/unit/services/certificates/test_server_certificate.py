@@ -31,6 +31,7 @@ async def test_refused_server_certificate_is_retried_within_ca_rate_limits(
             state=world.state,
             settings=world.services.settings,
             certificates=Refusing(),
+            preflight=world.services.preflight,
             desired_params=lambda: certificate_params(domain="acme.example.com", issuer="test", name="API"),
             install=trio.lowlevel.checkpoint,
         )
@@ -59,6 +60,7 @@ async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
             state=world.state,
             settings=settings,
             certificates=world.certificates,
+            preflight=world.services.preflight,
             desired_params=lambda: certificate_params(domain="acme.example.com", issuer="", name="API"),
             install=trio.lowlevel.checkpoint,
         )
