@@ -19,6 +19,7 @@ from tests.unit.api.world import ADMIN, open_api
 CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {
     "check.check_certificate",
+    "check.prepare_certificate_request",
     "renewal_check.check_renewal",
     "declarations.check_declarations",
     "impact.analyze_impact",
