@@ -32,8 +32,8 @@ from acme_manager.services.alerts.certificate_alerts import get_certificate_grou
 from acme_manager.services.alerts.certificate_fix import is_dismissible
 from acme_manager.services.alerts.forecasts import explain_outage
 from acme_manager.services.alerts.grouping import (
-    CertificateProblem,
-    CertificateProblemGroup,
+    CertificateCase,
+    CertificateCaseGroup,
     worst_severity,
 )
 from acme_manager.services.alerts.host_alerts import limit_host_alerts
@@ -64,7 +64,7 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
         """Whether there is neither an alert nor an outage."""
         return not (self.alerts or self.health.count(HealthLevel.OUTAGE))
 
-    def list_certificate_groups(self) -> list[CertificateProblemGroup]:
+    def list_certificate_groups(self) -> list[CertificateCaseGroup]:
         """Return the groups of certificates that fail for the same reason, with or without a known cause."""
         groups = (get_certificate_group(part.roots) for alert in self.alerts for part in (alert, *alert.consequences))
         return sorted(filter(None, groups), key=lambda group: group.condition.urgency)
@@ -218,16 +218,16 @@ async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation
     ]
 
 
-def can_dismiss(viewer: Viewer, case: CertificateProblem) -> bool:
+def can_dismiss(viewer: Viewer, case: CertificateCase) -> bool:
     """Return True if a problem can be dismissed, and the viewer has the right to do so."""
     attempts = current_services().activity.attempts
     return is_dismissible(case, attempts) and viewer.can_change_certificate(Scope.CREATE, case.id)
 
 
-async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
+async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateCase]) -> int:
     """Dismiss the failed requests and removed certificates that the viewer may change, and return their number."""
 
-    async def dismiss_case(case: CertificateProblem) -> bool:
+    async def dismiss_case(case: CertificateCase) -> bool:
         with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # its state has changed meanwhile
             await current_services().certificates.deletion.dismiss_failed_request(case.id, viewer.write_access)
             return True
@@ -258,7 +258,7 @@ def is_outage_confirmed(alert: ActiveAlert, forecast: OutageForecast) -> bool:
 
 def is_about_certificates(alert: ActiveAlert) -> bool:
     """Return True if the roots of an alert are failing certificates or requests."""
-    return isinstance(alert.roots[0].facts, CertificateProblem)
+    return isinstance(alert.roots[0].facts, CertificateCase)
 
 
 def _is_outage_of_deployed_certificate(key: str, forecast: OutageForecast) -> bool:

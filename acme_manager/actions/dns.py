@@ -28,7 +28,7 @@ from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, InvalidRequest, Unavailable
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.alerts.grouping import CertificateProblemGroup
+from acme_manager.services.alerts.grouping import CertificateCaseGroup
 from acme_manager.services.health.checks import PluginStatus
 
 _MAX_LISTED_PROBLEMS = 8
@@ -47,7 +47,7 @@ class DnsSetupSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The DNS setup. `data` is the JSON of the DNS page. `provider_count` counts built-in providers without aliases."""
 
     data: JsonObject
-    problems: Sequence[CertificateProblemGroup]
+    problems: Sequence[CertificateCaseGroup]
     ready_providers: Sequence[JsonObject]
     provider_count: int
 
@@ -121,7 +121,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     )
 
 
-def _summarize_dns_problem(group: CertificateProblemGroup, viewer: Viewer) -> dict[str, Any]:
+def _summarize_dns_problem(group: CertificateCaseGroup, viewer: Viewer) -> dict[str, Any]:
     """Return a problem, and all certificates that have it."""
     return {
         "sentence": group.condition.sentence,

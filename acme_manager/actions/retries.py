@@ -14,7 +14,7 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.errors import AcmeManagerError, Conflict, MissingScope
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.alerts.certificate_fix import explain_why_not_repeatable
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_REPORTED_ERRORS = 100
@@ -28,7 +28,7 @@ class RetryResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     errors: dict[str, str] = {}
 
 
-async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> RetryResult:
+async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateCase]) -> RetryResult:
     """Repeat each failed action that the viewer may take. The orders continue in the background."""
     renewed = list[CertificateId]()
     errors = list[tuple[str, str]]()
@@ -51,7 +51,7 @@ async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateP
     )
 
 
-async def _repeat_failed_action(viewer: Viewer, case: CertificateProblem) -> None:
+async def _repeat_failed_action(viewer: Viewer, case: CertificateCase) -> None:
     scope = Scope.UPDATE if case.has_certificate else Scope.CREATE
     if not viewer.can_change_certificate(scope, case.id):
         raise MissingScope(scope)

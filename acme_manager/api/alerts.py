@@ -50,7 +50,7 @@ from acme_manager.http_server.requests.query import SearchParameter, describe_ch
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
-from acme_manager.services.alerts.grouping import CertificateProblemGroup
+from acme_manager.services.alerts.grouping import CertificateCaseGroup
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
 
@@ -205,7 +205,7 @@ def _get_sort_key(alert: AlertResponse) -> SortKey:
     return *outage, _SEVERITY_RANKS[alert.severity], alert.since or "", alert.id
 
 
-async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) -> CertificateProblemGroup:
+async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) -> CertificateCaseGroup:
     """Return the failing certificates of an alert. Raises NotFound, MissingScope, and Conflict for other alerts."""
     alert = await find_visible_alert(await collect_all_visible_alerts(viewer), alert_id)
     group = get_certificate_group(alert.problems)
@@ -286,7 +286,7 @@ def _convert_consequence(consequence: ActiveAlert) -> AlertConsequence:
     )
 
 
-def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProblemGroup) -> Iterator[AlertAction]:
+def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateCaseGroup) -> Iterator[AlertAction]:
     first = group.first
     path = f"{routes.url_prefix}/{compute_alert_id(alert)}"
     has_active_cause = alert.foreign_cause is not None or not is_about_certificates(alert)  # an order would fail again

@@ -29,7 +29,7 @@ from acme_manager.http_server.requests.auth import describe_admin_route
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.alerts.grouping import CertificateProblemGroup
+from acme_manager.services.alerts.grouping import CertificateCaseGroup
 
 routes = Blueprint("dns", __name__, url_prefix="/api/v1/dns")
 
@@ -218,7 +218,7 @@ def _convert_zone_checks(zone: JsonObject) -> DnsZoneChecksResponse:
     )
 
 
-def _convert_problem(group: CertificateProblemGroup, *, is_admin: bool) -> DnsProblemResponse:
+def _convert_problem(group: CertificateCaseGroup, *, is_admin: bool) -> DnsProblemResponse:
     return DnsProblemResponse(
         severity=SEVERITY_LEVELS[group.condition.severity],
         detail=group.condition.sentence,

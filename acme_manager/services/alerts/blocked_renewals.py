@@ -21,7 +21,7 @@ from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.problems.visibility import ANY_OWNER, Reader, Subject, Visibility, can_see
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.rate_limit_alerts import FORECAST_ALERT_PREFIX
 from acme_manager.services.catalogue.row import CatalogueRow
@@ -35,7 +35,7 @@ async def add_blocked_renewals(
     blockers = dict[str, Problem]()  # by the key that health reasons have
     notified_owners = defaultdict[str, set[str]](set)  # by the key of a root
     async for problem in CooperativeIterator(found.problems):
-        if isinstance(problem.facts, CertificateProblem):
+        if isinstance(problem.facts, CertificateCase):
             if problem.needs_person and problem.caused_by:
                 notified_owners[found.get_root(problem).key].add(problem.subject.owner)
         elif not problem.subject.owners and not can_see(ANY_OWNER, found.get_root(problem).subject):
@@ -67,7 +67,7 @@ async def add_blocked_renewals(
 
 async def _find_failed_replacements(problems: Sequence[Problem]) -> set[str]:
     """Return the keys of the certificates whose urgent replacement has failed. Their own alerts quote the failure."""
-    cases = CooperativeIterator(problem.facts for problem in problems if isinstance(problem.facts, CertificateProblem))
+    cases = CooperativeIterator(problem.facts for problem in problems if isinstance(problem.facts, CertificateCase))
     return {
         case.id.key async for case in cases if case.condition.code in URGENT_REPLACEMENT_CODES and case.condition.cause
     }

@@ -25,8 +25,8 @@ from acme_manager.services.alerts.compatibility import (
     list_certificate_problem_keys,
 )
 from acme_manager.services.alerts.grouping import (
-    CertificateProblem,
-    CertificateProblemGroup,
+    CertificateCase,
+    CertificateCaseGroup,
 )
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.util.concurrency import CooperativeIterator
@@ -44,17 +44,17 @@ async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     return [_build_problem(case, fixes.choose(case), state.forecast) async for case in cases]
 
 
-def get_certificate_group(problems: Iterable[Problem]) -> CertificateProblemGroup | None:
+def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup | None:
     """Return the certificates and failed requests among problems; None if there are none."""
     cases = _list_cases(problems)
-    return CertificateProblemGroup(cases=cases) if cases else None
+    return CertificateCaseGroup(cases=cases) if cases else None
 
 
-def _list_cases(problems: Iterable[Problem]) -> Sequence[CertificateProblem]:
-    return [problem.facts for problem in problems if isinstance(problem.facts, CertificateProblem)]
+def _list_cases(problems: Iterable[Problem]) -> Sequence[CertificateCase]:
+    return [problem.facts for problem in problems if isinstance(problem.facts, CertificateCase)]
 
 
-def _build_problem(case: CertificateProblem, fix: Fix, forecast: OutageForecast) -> Problem:
+def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) -> Problem:
     key, *lesser_keys = list_certificate_problem_keys(case)
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=case.id.key, owner=case.id.owner)
     return Problem(
@@ -82,7 +82,7 @@ def _needs_person(condition: CertificateCondition) -> bool:
     return condition.failures >= _TRANSIENT_FAILURE_THRESHOLD and condition.runbook_key not in ISSUER_ALERT_CAUSES
 
 
-def _find_escalation_time(case: CertificateProblem, unix_now: float) -> datetime | None:
+def _find_escalation_time(case: CertificateCase, unix_now: float) -> datetime | None:
     """Return when a certificate has expired, or when its last reminder was due."""
     if case.condition.code is ConditionCode.MANUAL_RENEWAL:
         return _find_latest_reminder(case.condition.outage_at, unix_now)
@@ -98,7 +98,7 @@ def _find_latest_reminder(expires_at: datetime | None, unix_now: float) -> datet
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
-    group = CertificateProblemGroup(cases=_list_cases(problems))
+    group = CertificateCaseGroup(cases=_list_cases(problems))
     return Alert(
         key=problems[0].group_key,
         severity=group.condition.severity,
@@ -110,7 +110,7 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
     )
 
 
-def _format_title(group: CertificateProblemGroup) -> str:
+def _format_title(group: CertificateCaseGroup) -> str:
     """Name the certificates that are in the most urgent condition, and count the others."""
     condition = group.condition
     label = "Manual replacement needed" if condition.needs_replacement else get_condition_label(condition.code)
@@ -121,14 +121,14 @@ def _format_title(group: CertificateProblemGroup) -> str:
     return title
 
 
-def _build_page_url(group: CertificateProblemGroup) -> str:
+def _build_page_url(group: CertificateCaseGroup) -> str:
     """Return the page of a group's certificate, or the filtered list if the group has several."""
     if len(group.certificate_cases) > 1:
         return build_page_url("certificates", condition=list(group.counts_by_code), issuer=group.issuer, q=group.zone)
     return build_certificate_page_url(group.first.id)
 
 
-def _describe_problem_group(group: CertificateProblemGroup, reader: Reader) -> str:
+def _describe_problem_group(group: CertificateCaseGroup, reader: Reader) -> str:
     # A notification has no page around it that says which certificate "it" is.
     expired_count = group.counts_by_code.get(ConditionCode.EXPIRED, 0)
     expired = f"{group.first.title} has expired."

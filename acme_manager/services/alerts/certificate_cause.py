@@ -14,7 +14,7 @@ from acme_manager.domain.health.status import select_main_reason
 from acme_manager.domain.problems.problem import Fix, FixStep, Problem
 from acme_manager.domain.problems.visibility import Reader
 from acme_manager.services.alerts.certificate_fix import prepend_blocker, prepend_steps
-from acme_manager.services.alerts.grouping import CertificateProblem, iter_cases
+from acme_manager.services.alerts.grouping import CertificateCase, iter_cases
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.rules import link_problems, run_rules
@@ -31,7 +31,7 @@ class Diagnosis(NamedTuple):
 async def diagnose_certificate(sources: ProblemSources, entry: CatalogueEntry, now: datetime) -> Diagnosis:
     """Combine the fixes of a certificate's own problem, of its cause and of its hosts, the most urgent first."""
     found = await _find_problems(sources, entry, now)
-    fix = next((problem.fix for problem in found.problems if isinstance(problem.facts, CertificateProblem)), Fix())
+    fix = next((problem.fix for problem in found.problems if isinstance(problem.facts, CertificateCase)), Fix())
     cause = _find_cause(found, entry) if entry.health.reasons else None
     if cause is not None:
         fix = prepend_blocker(fix, cause, entry.certificate.next_issuer)
@@ -58,6 +58,6 @@ def _find_cause(found: ProblemList, entry: CatalogueEntry) -> Problem | None:
         causes = found.list_causes(problem)
         if reason.code == ReasonCode.RENEWAL_BLOCKED and problem.key == reason.alert_key:
             return causes[0] if causes else problem
-        if causes and isinstance(problem.facts, CertificateProblem):
+        if causes and isinstance(problem.facts, CertificateCase):
             return causes[0]
     return None

@@ -19,7 +19,7 @@ from acme_manager.domain.problems.visibility import Subject
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.credentials_fix import build_missing_credentials_fix, find_credentials_fix
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import ProblemSources
 from acme_manager.services.alerts.renewal_blockers import has_healthy_fallback_ca
 from acme_manager.services.alerts.system import SystemAlertContext
@@ -46,7 +46,7 @@ class CertificateFixes:
         findings = self._context.issuer_findings.all()
         self._unavailable_issuers = {name for name, finding in findings.items() if not finding.ok}
 
-    def choose(self, case: CertificateProblem) -> Fix:
+    def choose(self, case: CertificateCase) -> Fix:
         """Return the steps that can end a problem, and the page of the related setting."""
         steps = tuple(_iter_steps(case, is_repeatable=not explain_why_not_repeatable(case, self._attempts)))
         if is_dismissible(case, self._attempts):
@@ -58,7 +58,7 @@ class CertificateFixes:
             return prepend_steps(replace(cause_fix, steps=steps), FixStep.FIX_CAUSE)
         return replace(_FIX_BY_REMEDY.get(case.condition.remedy, Fix()), steps=steps)
 
-    def _find_settings_fix(self, case: CertificateProblem) -> Fix | None:
+    def _find_settings_fix(self, case: CertificateCase) -> Fix | None:
         if case.condition.code not in _REPLACEMENT_CODES and case.condition.runbook_key != "unrenewable credentials":
             return None
         blocker = self._context.renewability.evaluate(case.about).blocker
@@ -82,7 +82,7 @@ class BlockerFixes:
         self._problems = problems
         self._blockages = BlockageIndex.collect(problems.values(), context, stops_orders)
 
-    def prepend_to(self, fix: Fix, case: CertificateProblem) -> Fix:
+    def prepend_to(self, fix: Fix, case: CertificateCase) -> Fix:
         """Put the blocker's fix before a renewal that would fail."""
         if FixStep.RENEW in fix.steps or FixStep.REPEAT in fix.steps:
             for key, _ in self._blockages.iter_matches(case.about, case.issuer):
@@ -102,14 +102,14 @@ def prepend_blocker(fix: Fix, blocker: Problem, issuer: str) -> Fix:
     return prepend_steps(fix, FixStep.CHANGE_ISSUER) if blocker.key == ISSUER_ALERT_PREFIX + issuer else fix
 
 
-def is_dismissible(case: CertificateProblem, attempts: IssuanceAttemptLog) -> bool:
+def is_dismissible(case: CertificateCase, attempts: IssuanceAttemptLog) -> bool:
     """Return True for a failed edit, and for a request or removal that has left no certificate."""
     if not case.has_certificate:
         return True
     return case.condition.code is ConditionCode.REQUEST_FAILED and attempts.has_failed_request(case.id)
 
 
-def explain_why_not_repeatable(case: CertificateProblem, attempts: IssuanceAttemptLog) -> str:
+def explain_why_not_repeatable(case: CertificateCase, attempts: IssuanceAttemptLog) -> str:
     """Return why the server can't repeat the action that has failed; empty if it can."""
     if case.condition.code is not ConditionCode.REQUEST_FAILED:
         return "" if case.condition.next_try else "no failed renewal is waiting for a retry: follow the alert's advice"
@@ -126,7 +126,7 @@ def _needs_another_issuer(condition: CertificateCondition, issuer: str, unavaila
     return condition.code is ConditionCode.NO_ISSUER or is_unsuitable or (needs_order and issuer in unavailable_issuers)
 
 
-def _iter_steps(case: CertificateProblem, *, is_repeatable: bool) -> Iterator[FixStep]:
+def _iter_steps(case: CertificateCase, *, is_repeatable: bool) -> Iterator[FixStep]:
     if case.has_certificate:
         yield from _iter_certificate_steps(case, is_repeatable=is_repeatable)
     else:
@@ -135,7 +135,7 @@ def _iter_steps(case: CertificateProblem, *, is_repeatable: bool) -> Iterator[Fi
         yield FixStep.RETRY_ALL
 
 
-def _iter_certificate_steps(case: CertificateProblem, *, is_repeatable: bool) -> Iterator[FixStep]:
+def _iter_certificate_steps(case: CertificateCase, *, is_repeatable: bool) -> Iterator[FixStep]:
     condition = case.condition
     has_failed_request = condition.code is ConditionCode.REQUEST_FAILED
     if condition.code is ConditionCode.KEY_DISCLOSED and not condition.error:

@@ -14,7 +14,7 @@ from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.problems.problem import Problem
-from acme_manager.services.alerts.grouping import CertificateProblem, issuer_wide_cause
+from acme_manager.services.alerts.grouping import CertificateCase, issuer_wide_cause
 from acme_manager.services.catalogue.host_problems import HostFacts, HostProblemKind
 
 _RENEWAL_KIND = "renewal"
@@ -32,7 +32,7 @@ _RENEWAL_CODES = frozenset(
 )
 
 
-def list_certificate_problem_keys(case: CertificateProblem) -> Sequence[str]:
+def list_certificate_problem_keys(case: CertificateCase) -> Sequence[str]:
     """Return the key of a certificate's problem, followed by the keys of the lesser problems that it supersedes.
 
     The keys survive a rename, but no transfer or deletion.
@@ -46,7 +46,7 @@ def list_certificate_problem_keys(case: CertificateProblem) -> Sequence[str]:
     return [f"certificate problem {kind} {identity}" for kind in kinds]
 
 
-def build_certificate_notification_key(case: CertificateProblem) -> str:
+def build_certificate_notification_key(case: CertificateCase) -> str:
     """Return a key for each CA, or zone at a CA. Each imported certificate has its own key, for its own reminder."""
     kind = _get_problem_kind(case.condition)
     if case.about.imported:
@@ -59,7 +59,7 @@ def build_certificate_notification_key(case: CertificateProblem) -> str:
     return f"certificates {kind} {case.issuer} {guess_dns_zone(case.about.domain)}"
 
 
-def build_reminder_key(case: CertificateProblem) -> str:
+def build_reminder_key(case: CertificateCase) -> str:
     """Return the notification key of the reminder to renew an imported certificate."""
     return f"certificates {_RENEWAL_KIND} {case.issuer} {case.about.key}"
 
@@ -107,7 +107,7 @@ def get_silence_scope(problem: Problem) -> tuple[str, str]:
     Problems that earlier releases silenced one by one have their own scope, even if they now share an alert.
     """
     facts = problem.facts
-    if isinstance(facts, CertificateProblem):
+    if isinstance(facts, CertificateCase):
         return "\0".join(("certificates", *facts.cause)), problem.caused_by
     is_host_group = isinstance(facts, HostFacts) and facts.kind is not HostProblemKind.DELETED
     if is_host_group or isinstance(facts, EndpointStatus):

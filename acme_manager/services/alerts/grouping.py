@@ -39,8 +39,8 @@ _ZONE_CAUSES = frozenset({"unknown_zone", "dns", "caa"})
 _NUMBER = re.compile(r"\d+")
 
 
-class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate with a problem, or a failed request that has left no certificate."""
+class CertificateCase(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts of a `Problem` about a certificate, or about a failed request that has left no certificate."""
 
     id: CertificateId
     has_certificate: bool
@@ -83,13 +83,13 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
         return issuer_wide_cause(condition, issuer) or (condition.cause or condition.code, issuer, reason)
 
 
-class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """Problems with the same cause, the most urgent first. `cases` is never empty."""
+class CertificateCaseGroup(msgspec.Struct, frozen=True, kw_only=True):
+    """Cases with the same cause, the most urgent first. `cases` is never empty."""
 
-    cases: Sequence[CertificateProblem]
+    cases: Sequence[CertificateCase]
 
     @property
-    def first(self) -> CertificateProblem:
+    def first(self) -> CertificateCase:
         """The case that represents the group."""
         return self.cases[0]
 
@@ -129,7 +129,7 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         return zone if all(guess_dns_zone(case.domain) == zone for case in self.cases) else ""
 
     @property
-    def retryable_cases(self) -> Sequence[CertificateProblem]:
+    def retryable_cases(self) -> Sequence[CertificateCase]:
         """The cases that can be tried again as they are: renewals, and first requests."""
         return [
             case
@@ -138,7 +138,7 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     @property
-    def certificate_cases(self) -> Sequence[CertificateProblem]:
+    def certificate_cases(self) -> Sequence[CertificateCase]:
         """The cases that have a certificate."""
         return [case for case in self.cases if case.has_certificate]
 
@@ -156,16 +156,14 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 def iter_cases(
     entries: Iterable[CatalogueEntry], requests: Iterable[IssuanceAttemptEntry] = ()
-) -> Iterator[CertificateProblem]:
+) -> Iterator[CertificateCase]:
     """Yield the failing certificates and requests, without the certificates whose hosts need a fix."""
     for entry in entries:
         if entry.condition.code not in HOST_CONDITION_CODES:
-            yield CertificateProblem(
-                id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition
-            )
+            yield CertificateCase(id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition)
     for work in requests:
         if work.condition is not None:
-            yield CertificateProblem(id=work.id, has_certificate=False, about=work.about, condition=work.condition)
+            yield CertificateCase(id=work.id, has_certificate=False, about=work.about, condition=work.condition)
 
 
 def worst_severity(severities: Iterable[Severity]) -> Severity:

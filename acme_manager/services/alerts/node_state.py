@@ -15,7 +15,7 @@ from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.services.alerts.system import (
     SystemAlertContext,
@@ -69,7 +69,7 @@ class NodeState:
     sources: ProblemSources
     reader: Reader
     now: datetime
-    cases: Sequence[CertificateProblem] = ()
+    cases: Sequence[CertificateCase] = ()
     forecast: OutageForecast = attrs.Factory(
         lambda state: OutageForecast(at=state.now.timestamp(), next_start=NEVER), takes_self=True
     )

@@ -15,7 +15,7 @@ from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter, Reader, can_see
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.catalogue.host_problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
@@ -87,7 +87,7 @@ def _identify_cause(alert: ActiveAlert, problems: ProblemList, *, incidents: boo
 
 
 def _needs_urgent_replacement(problem: Problem) -> bool:
-    if not isinstance(problem.facts, CertificateProblem):
+    if not isinstance(problem.facts, CertificateCase):
         return False
     condition = problem.facts.condition
     return condition.code in URGENT_REPLACEMENT_CODES or condition.needs_replacement

@@ -12,7 +12,7 @@ from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.errors import Unavailable
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.catalogue.health_index import ReasonSource
 
@@ -80,7 +80,7 @@ class Rule:
             raise ValueError("a rule that sets `blocks` needs Effect.BLOCKS_RENEWALS")
         if problem.affects and self.effect is not Effect.UNMANAGED_HEALTH:
             raise ValueError("a rule that sets `affects` needs Effect.UNMANAGED_HEALTH")
-        is_indexed = self.reasons is not None or isinstance(problem.facts, CertificateProblem)
+        is_indexed = self.reasons is not None or isinstance(problem.facts, CertificateCase)
         if problem.outage_at and not is_indexed and problem.subject.is_certificate:
             raise ValueError("a rule that reports the outage of a managed certificate needs `reasons`")
 

@@ -70,7 +70,7 @@ from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.activity.attempts import RUNNING
 from acme_manager.services.alerts.certificate_cause import diagnose_certificate
 from acme_manager.services.alerts.certificate_fix import CertificateFixes
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.services.certificate_store.versions import distinct_valid_versions
 from acme_manager.services.impact.model import ImpactAction
@@ -344,7 +344,7 @@ async def _render_requested_or_deleted_certificate(
     condition = evaluate_failed_request(newest, now) if newest else None
     cause_action = None
     if newest and newest.request and condition:
-        case = CertificateProblem(id=certificate_id, has_certificate=False, about=newest.request, condition=condition)
+        case = CertificateCase(id=certificate_id, has_certificate=False, about=newest.request, condition=condition)
         cause_action = find_cause_action(viewer, CertificateFixes(current_services().alerts.collector).choose(case))
     return await render_page(
         "certificates/unissued.html",

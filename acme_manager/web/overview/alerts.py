@@ -47,7 +47,7 @@ from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
 from acme_manager.services.alerts.credentials_fix import has_working_credentials
-from acme_manager.services.alerts.grouping import CertificateProblem, CertificateProblemGroup, worst_severity
+from acme_manager.services.alerts.grouping import CertificateCase, CertificateCaseGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificates.form_helpers import build_retry_request_url
 
@@ -89,7 +89,7 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
     explanation: AlertExplanation
     silenced_until: datetime | None = None
     alert: Alert | None = None
-    group: CertificateProblemGroup | None = None
+    group: CertificateCaseGroup | None = None
     history: FailureHistory | None = None
     consequences: Sequence[ActiveAlert] = ()
     consequence_count: int = 0
@@ -144,7 +144,7 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
     )
 
 
-def _build_move_action(group: CertificateProblemGroup | None, issuer: str) -> AlertAction:
+def _build_move_action(group: CertificateCaseGroup | None, issuer: str) -> AlertAction:
     if group is None:
         selection = {"issuers": issuer}
     else:
@@ -199,7 +199,7 @@ def find_cause_action(viewer: Viewer, fix: Fix) -> AlertAction | None:
     return None
 
 
-def _explain_group(viewer: Viewer, group: CertificateProblemGroup) -> AlertExplanation:
+def _explain_group(viewer: Viewer, group: CertificateCaseGroup) -> AlertExplanation:
     explanation = explain_condition(group.condition, is_admin=viewer.admin)
     context = current_services().alerts.context
     if group.condition.cause == "credentials" and has_working_credentials(context, group.first.about):
@@ -215,7 +215,7 @@ def _iter_page_actions(viewer: Viewer, alert: Alert) -> Iterator[AlertAction]:
         yield _build_page_action(alert.page, alert.action)
 
 
-def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProblemGroup) -> Iterator[AlertAction]:
+def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateCaseGroup) -> Iterator[AlertAction]:
     """Yield the buttons of a fix. Until its cause is fixed, a retry fails, and is therefore not the main button."""
     fix = alert.roots[0].fix
     first = group.first
@@ -242,7 +242,7 @@ def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateProb
         yield _build_page_action(page, fix.action if viewer.admin else "")
 
 
-def _iter_step_actions(viewer: Viewer, steps: Iterable[FixStep], case: CertificateProblem) -> Iterator[AlertAction]:
+def _iter_step_actions(viewer: Viewer, steps: Iterable[FixStep], case: CertificateCase) -> Iterator[AlertAction]:
     fields = build_certificate_query_params(case.id)
     for step in steps:
         if step is FixStep.EDIT_REQUEST:
@@ -258,10 +258,10 @@ def _iter_step_actions(viewer: Viewer, steps: Iterable[FixStep], case: Certifica
 
 
 def _iter_group_actions(
-    viewer: Viewer, problems: Iterable[Problem], group: CertificateProblemGroup
+    viewer: Viewer, problems: Iterable[Problem], group: CertificateCaseGroup
 ) -> Iterator[AlertAction]:
     fields = build_certificate_query_params(group.first.id)
-    fixes = [problem.fix for problem in problems if isinstance(problem.facts, CertificateProblem)]
+    fixes = [problem.fix for problem in problems if isinstance(problem.facts, CertificateCase)]
     if any(FixStep.RETRY_ALL in fix.steps for fix in fixes) and _may_change(viewer, Scope.UPDATE, group.first.id):
         yield AlertAction("Retry all", "certificates-retry", fields)
     if all(FixStep.DISMISS in fix.steps for fix in fixes) and _may_change(viewer, Scope.CREATE, group.first.id):

@@ -47,7 +47,7 @@ from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.alerts.grouping import (
-    CertificateProblem,
+    CertificateCase,
 )
 from acme_manager.services.catalogue.host_queries import DeploymentPage
 from acme_manager.services.catalogue.host_status import HostState
@@ -284,7 +284,7 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
     return redirect_to("./", flash="dismissed")
 
 
-async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
+async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateCase]:
     """Return all cases with the same problem as a certificate or failed request."""
     groups = (await collect_all_visible_alerts(viewer)).list_certificate_groups()
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())

@@ -11,7 +11,7 @@ from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointP
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.activity.host_report_record import OFFLINE_AFTER
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.catalogue.host_problems import HostFacts, HostProblemKind
 from acme_manager.services.runtime.background_tasks import WorkerRun
@@ -41,7 +41,7 @@ class ClockCauses:
 
     def _is_absent_at(self, problem: Problem, time: datetime) -> bool:
         facts = problem.facts
-        if isinstance(facts, CertificateProblem):
+        if isinstance(facts, CertificateCase):
             return self._is_certificate_fine_at(facts, time)
         if isinstance(facts, HostFacts):
             return _is_host_fine_at(facts, time)
@@ -53,7 +53,7 @@ class ClockCauses:
         backup = self._state.sources.context.backup.record
         return problem.code == "backup" and backup is not None and not backup.is_overdue(time)
 
-    def _is_certificate_fine_at(self, case: CertificateProblem, time: datetime) -> bool:
+    def _is_certificate_fine_at(self, case: CertificateCase, time: datetime) -> bool:
         if case.condition.cause or not case.has_certificate:
             return case.condition.runbook_key == "TSIG clock" and self._state.sources.deps.ring.is_leader()
         return not self._state.sources.catalogue.evaluate_condition_at(case.about, time).severity.needs_attention

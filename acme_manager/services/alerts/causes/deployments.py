@@ -19,7 +19,7 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts.causes.installation import InstallationCauses
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.catalogue.host_problems import HostFacts, HostProblemKind
 from acme_manager.services.catalogue.host_status import HostDeployment, HostStatus
 
@@ -48,7 +48,7 @@ class DeploymentCauses:
 
     def __init__(self, installation: InstallationCauses) -> None:
         self._installation = installation
-        self._certificates: dict[str, tuple[str, CertificateProblem]] = {}  # with the problem's key, by certificate
+        self._certificates: dict[str, tuple[str, CertificateCase]] = {}  # with the problem's key, by certificate
         self._stopped_agents: dict[str, str] = {}  # by the host's alert key
         self._manual_steps: dict[str, str] = {}  # by the host's alert key
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
@@ -59,7 +59,7 @@ class DeploymentCauses:
     def add_possible_cause(self, problem: Problem) -> None:
         """Index a problem of a certificate or of a host."""
         facts = problem.facts
-        if isinstance(facts, CertificateProblem):
+        if isinstance(facts, CertificateCase):
             self._certificates[facts.id.key] = (problem.key, facts)
         elif isinstance(facts, HostFacts):
             if facts.kind in _STOPPED_AGENT_KINDS:

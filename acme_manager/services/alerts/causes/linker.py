@@ -13,7 +13,7 @@ from acme_manager.services.alerts.causes.deployments import DeploymentCauses
 from acme_manager.services.alerts.causes.installation import InstallationCauses
 from acme_manager.services.alerts.causes.orders import OrderCauses
 from acme_manager.services.alerts.certificate_fix import BlockerFixes
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.catalogue.host_problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
@@ -35,7 +35,7 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
         facts = problem.facts
         if isinstance(facts, HostFacts):
             return deployments.find_host_cause(facts)
-        if isinstance(facts, CertificateProblem):
+        if isinstance(facts, CertificateCase):
             return orders.find_cause(facts)
         if isinstance(facts, EndpointStatus):
             return deployments.find_endpoint_cause(problem.code, facts)
@@ -45,7 +45,7 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
         cause = problem.caused_by or clock.find_cause(problem) or find_cause(problem)
         if cause:
             return replace(problem, caused_by=cause)
-        if isinstance(problem.facts, CertificateProblem):
+        if isinstance(problem.facts, CertificateCase):
             case = problem.facts
             problem = replace(problem, fix=blocker_fixes.prepend_to(problem.fix, case))
             if orders.is_cause_fixed(case):

@@ -13,7 +13,7 @@ from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.causes.installation import InstallationCauses
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
@@ -42,7 +42,7 @@ class OrderCauses:
             for certificate_key in problem.facts
         }
 
-    def find_cause(self, case: CertificateProblem) -> str:
+    def find_cause(self, case: CertificateCase) -> str:
         """Return the key of the problem that causes a certificate's problem; empty if none is known."""
         if case.condition.code in URGENT_REPLACEMENT_CODES:  # a failed replacement has not caused a revocation
             return ""
@@ -54,14 +54,14 @@ class OrderCauses:
             return self._installation.find_active(f"certificate {case.domain}") or cause
         return cause
 
-    def can_wait_for_retry(self, case: CertificateProblem) -> bool:
+    def can_wait_for_retry(self, case: CertificateCase) -> bool:
         """Return False for an urgent replacement, and after an expiry if the next attempt is far off or overdue."""
         if case.condition.code in URGENT_REPLACEMENT_CODES:
             return False
         next_try = case.condition.next_try
         return not case.expired or (next_try is not None and abs(next_try - self._now) <= _MAX_RETRY_WAIT_DURING_OUTAGE)
 
-    def is_cause_fixed(self, case: CertificateProblem) -> bool:
+    def is_cause_fixed(self, case: CertificateCase) -> bool:
         """Return True if the issuer or the DNS credentials behind a failed renewal were fixed after the failure."""
         condition = case.condition
         if condition.code not in _FAILED_ORDER_CODES or condition.next_try is None:
@@ -81,7 +81,7 @@ class OrderCauses:
         statuses = [self._context.dns_status.get_status(name) for name in self._list_credentials(case)]
         return bool(statuses) and all(status is None or status.ok for status in statuses)
 
-    def find_shared_group(self, case: CertificateProblem) -> str:
+    def find_shared_group(self, case: CertificateCase) -> str:
         """Return one group across zones and issuers for missing DNS credentials, or for an unavailable DNS provider."""
         if self._lacks_credentials(case):
             return "certificates\0missing DNS credentials"
@@ -91,7 +91,7 @@ class OrderCauses:
         credentials = set(self._list_credentials(case))
         return f"certificates\0DNS provider\0{credentials.pop()}" if len(credentials) == 1 else ""
 
-    def _lacks_credentials(self, case: CertificateProblem) -> bool:
+    def _lacks_credentials(self, case: CertificateCase) -> bool:
         """Return True if a renewal will fail or has failed because the settings have no DNS credentials for it."""
         if not case.has_certificate or case.condition.code in URGENT_REPLACEMENT_CODES:
             return False
@@ -100,14 +100,14 @@ class OrderCauses:
         blocker = self._context.renewability.evaluate(case.about).blocker
         return blocker is not None and blocker.setting is BlockingSetting.DNS_CREDENTIALS
 
-    def _find_blocking_problem(self, case: CertificateProblem) -> str:
+    def _find_blocking_problem(self, case: CertificateCase) -> str:
         condition = case.condition
         if condition.code is ConditionCode.EXPIRED and not condition.cause:
             return ""  # the expiry may be much older than the present problem, which must not hide the outage
         matches = self._blockages.iter_matches(case.about, case.issuer)
         return next((key for key, blockage in matches if blockage.explains.matches(condition)), "")
 
-    def _find_individual_cause(self, case: CertificateProblem) -> str:
+    def _find_individual_cause(self, case: CertificateCase) -> str:
         """Return a cause that selects single certificates: a rate limit, lost credentials or a bulk operation."""
         condition = case.condition
         if condition.cause == "rate_limit":
@@ -123,7 +123,7 @@ class OrderCauses:
             return self._find_rate_limit(case)
         return ""
 
-    def _find_rate_limit(self, case: CertificateProblem) -> str:
+    def _find_rate_limit(self, case: CertificateCase) -> str:
         problem = self._installation.problems.get(RATE_LIMIT_ALERT_PREFIX + case.issuer)
         if problem is None or not isinstance(problem.facts, IssuerBudget):
             return ""
@@ -134,7 +134,7 @@ class OrderCauses:
         names = [identifier.value for identifier in case.about.identifiers]
         return problem.key if any(is_within_zone(name, domain) for name in names for domain in domains) else ""
 
-    def _list_credentials(self, case: CertificateProblem) -> list[str]:
+    def _list_credentials(self, case: CertificateCase) -> list[str]:
         """Return the names of the DNS credentials without which the certificate's order fails."""
         configured = self._context.settings.config.dns_credentials
         writers = self._context.renewability.evaluate(case.about).writers.values()

@@ -28,7 +28,7 @@ from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketL
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
-from acme_manager.services.alerts.grouping import CertificateProblem
+from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.catalogue import catalogue, health_index
 from acme_manager.services.catalogue.host_problems import HostFacts
 from tests.parts.admin_cli import run_cli
@@ -236,7 +236,7 @@ async def check_problem_list(fleet: Fleet) -> None:
         affected.update(unmanaged.title for unmanaged in problem.affects)
         if problem.blocks:
             affected.update(site.domain for site in fleet.sites)  # all have the same issuer
-        elif isinstance(problem.facts, CertificateProblem):
+        elif isinstance(problem.facts, CertificateCase):
             affected.add(problem.facts.domain)
         elif isinstance(problem.facts, HostFacts):
             affected.add(problem.facts.host.name.removeprefix("host."))
