@@ -25,7 +25,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `until`: when the alert ends automatically.
     - `by`: when TLS clients will be affected.
     - `worse`: when clients were last newly affected, or a reminder was last due. Causes another notification.
-    - `parts`: names for the separate problems that the alert covers. A new part causes another notification.
+    - `parts`: names for the separate problems of a host. A new part causes another notification.
     - `outages`: names for the ways in which clients fail now. A new outage causes another notification.
     - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
     - `cause`: alerts with the same non-empty cause need a single fix.

@@ -75,6 +75,7 @@ class ActiveAlert:
         describe = self.roots[0].describe or describe_from_runbook
         try:
             alert = describe(self.roots, self.reader)
+            _refuse_notification_fields(alert)
         except Exception as error:  # noqa: BLE001 one rule's text must not hide all alerts
             alert = _describe_after_error(self.roots, self.reader, error)
         escalations = [alert.worse, *(problem.escalated_at for problem in self.problems)]
@@ -88,6 +89,12 @@ class ActiveAlert:
             urgent=any(problem.is_urgent for problem in self.problems),
             owner=owners.pop() if len(owners) == 1 else "",
         )
+
+
+def _refuse_notification_fields(text: Alert) -> None:
+    """Raise ValueError if a rule's text has fields that notifications derive from the problems."""
+    if text.cause or text.parts or text.outages or text.episode or text.urgent:
+        raise ValueError("`describe` can't control notifications: set `group`, `notified_as` or `is_urgent` instead")
 
 
 def describe_who_can_fix(runbook_key: str) -> str:

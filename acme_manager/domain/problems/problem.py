@@ -68,7 +68,7 @@ class Blockage(msgspec.Struct, frozen=True, kw_only=True):
     profile: str | None = None  # of `issuer`
     dns_provider: str = ""
     dns_credentials: str = ""
-    zones: tuple[str, ...] = ()  # of `dns_credentials`; an empty zone means all zones
+    zones: tuple[str, ...] = ()  # of `dns_credentials`; with no zones or an empty name, all zones
     starts_at: datetime | None = None  # if renewals still work
     is_forecast: bool = True  # if not, the blockage only explains failures that have happened
     stops_crls: bool = False
@@ -94,7 +94,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     outage_at: datetime | None = None  # by default, the first outage that the forecast attributes to `key`
     escalated_at: datetime | None = None  # a later time causes another notification
 
-    blocks: tuple[Blockage, ...] = ()  # the affected certificates get the status "Renewal blocked"
+    blocks: tuple[Blockage, ...] = ()  # certificates get the status "Renewal blocked"; `subject` has no owners
     affects: Sequence[HealthProblem] = ()  # the unmanaged objects that count as at risk, or as an outage
 
     names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
@@ -102,14 +102,14 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     title: str = ""  # replaces the runbook entry's title
     detail: str = ""  # replaces the reason and the advice
 
-    group: str = ""  # problems with the same group have the same code and fix, and share an alert
+    group: str = ""  # problems with the same group have the same code and fix, and share an alert and its silence
     facts: object = None  # the rule's evidence, for `describe` and for linking causes
     describe: Callable[[Sequence[Problem], Reader], Alert] | None = None  # writes a group's text, instead of `code`
 
     needs_person: bool = True  # if not, receivers are not notified
     awaits_retry: bool = False  # the cause is fixed: no new notification is sent, and no resolution either
     is_urgent: bool = False  # notify without delay
-    parts: tuple[str, ...] = ()  # a new part ends a silence, as a new problem of the group does
+    silence_parts: tuple[str, ...] = ()  # a new part ends a silence, but repeats no notification
     notified_as: str = ""  # the key in the notification history, if that is not the group's key
     supersedes: tuple[str, ...] = ()  # the keys of the subject's lesser problems, whose silences end
 

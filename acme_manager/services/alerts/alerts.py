@@ -7,6 +7,7 @@ from itertools import chain
 from typing import NamedTuple
 
 import attrs
+import trio
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.forecast import OutageForecast
@@ -20,7 +21,7 @@ from acme_manager.services.alerts.health_report import HealthReport, build_healt
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.rule import FAILED_RULE_CODE, Effect
-from acme_manager.services.alerts.rules import ProblemsByRule, link_problems, run_rules
+from acme_manager.services.alerts.rules import LOCAL_RULE, ProblemsByRule, link_problems, run_rules
 from acme_manager.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.services.catalogue.views import DashboardOverview
 from acme_manager.util.concurrency import CooperativeIterator
@@ -35,7 +36,12 @@ class Assessment(NamedTuple):
 
 
 class AlertCollector(ProblemSources):
-    """Runs the rules on the services of this node. All methods raise Unavailable, as while the node starts."""
+    """Runs the rules on the services of this node. The queries raise Unavailable, as while the node starts."""
+
+    async def exchange_node_problems(self) -> None:
+        """Publish this node's own problems, and note those of other nodes. This also works while the node starts."""
+        own = await LOCAL_RULE.run(NodeState(sources=self, reader=Reader(), now=self.deps.clock.now()))
+        self.node_alerts.exchange(own, trio.current_time())
 
     async def list_blocking_problems(self) -> Sequence[Problem]:
         """Return the problems that stop renewals."""

@@ -66,7 +66,9 @@ class BlockageIndex:
             for name in writers[:1]:  # an order continues without the additional providers
                 yield from self._get_provider_blockages(name)
                 for key, blockage in self._by_credentials.get(name, ()):
-                    if any(not zone or is_within_zone(record_name, zone) for zone in blockage.zones):
+                    if not blockage.zones or any(
+                        not zone or is_within_zone(record_name, zone) for zone in blockage.zones
+                    ):
                         yield key, blockage
 
     def _get_provider_blockages(self, name: str) -> Sequence[KeyedBlockage]:

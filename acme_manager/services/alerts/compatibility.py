@@ -101,10 +101,10 @@ def list_host_notification_parts(facts: HostFacts) -> Sequence[str]:
     return [facts.kind.name]
 
 
-def get_silence_scope(problem: Problem) -> tuple[str, str]:
-    """Return a value that is equal for the problems whose appearance ends each other's silence.
+def get_silence_scope_before_format_29(problem: Problem) -> tuple[str, str]:
+    """Return a value that is equal for the problems that earlier releases silenced together.
 
-    Problems that earlier releases silenced one by one have their own scope, even if they now share an alert.
+    Other problems were silenced one by one, and must not end each other's silence now that they share an alert.
     """
     facts = problem.facts
     if isinstance(facts, CertificateCase):

@@ -24,11 +24,7 @@ from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 from acme_manager.domain.times import parse_timestamp
-from acme_manager.services.alerts.compatibility import (
-    build_host_problem_key,
-    get_host_notification_key,
-    list_host_notification_parts,
-)
+from acme_manager.services.alerts.compatibility import build_host_problem_key, get_host_notification_key
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.alerts.node_state import NodeState
@@ -156,13 +152,10 @@ def build_problems_of_host(
     return problems
 
 
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], _reader: Reader) -> Alert:
     members = [problem.facts for problem in problems if isinstance(problem.facts, HostFacts)]
     hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
-    alert = _ALERT_BUILDERS[members[0].kind](_HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts)))
-    if not reader.is_receiver:
-        return alert
-    return replace(alert, parts=tuple(part for facts in members for part in list_host_notification_parts(facts)))
+    return _ALERT_BUILDERS[members[0].kind](_HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts)))
 
 
 def limit_host_alerts(alerts: Iterable[ActiveAlert]) -> list[ActiveAlert]:

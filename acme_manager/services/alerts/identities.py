@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
-from msgspec.structs import replace
-
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader
 from acme_manager.service_manager import adapt_server_commands
 from acme_manager.services.alerts.system import SystemAlertContext
 
 
 def find_unrequested_identities(context: SystemAlertContext) -> Iterator[Problem]:
-    """Yield one problem for each listed certificate, and one for all others."""
+    """Yield one problem for each listed certificate, and one for all others. Each needs its own revocation."""
     report = context.identity_reports.latest()
     for finding in report.findings:
         facts = (
@@ -31,7 +26,6 @@ def find_unrequested_identities(context: SystemAlertContext) -> Iterator[Problem
             severity=Severity.BAD,
             names=(finding.key,),
             reason=facts,
-            describe=_describe,
             fix=Fix(build_certificate_page_url(CertificateId.from_key(finding.key))),
         )
     unlisted = report.total - len(report.findings)
@@ -42,11 +36,5 @@ def find_unrequested_identities(context: SystemAlertContext) -> Iterator[Problem
             code="identities",
             severity=Severity.BAD,
             names=(f"{unlisted:,} more certificates",),
-            describe=_describe,
             reason=f"The leader's log lists all affected certificates: {command}.",
         )
-
-
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
-    """Return a text that shares a notification with the other findings, although each needs its own revocation."""
-    return replace(describe_from_runbook(problems, reader), cause="identities")

@@ -15,6 +15,7 @@ from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.problems.visibility import OwnerFilter, Reader, can_see
+from acme_manager.services.alerts.compatibility import list_host_notification_parts
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.catalogue.host_problems import HostFacts
@@ -110,10 +111,17 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
         since=min((summary.since for summary in summaries if summary.since), default=None),
         by=min((summary.by for summary in summaries if summary.by), default=None),
         worse=max((summary.worse for summary in summaries if summary.worse), default=None),
-        parts=tuple(part for summary in summaries for part in summary.parts),
+        parts=_list_parts(alerts),
         outages=_list_outages(key, alerts),
         cause=cause,
     )
+
+
+def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
+    """Name the problems that share a host's key, because each of them needs its own fix."""
+    roots = (problem for alert in alerts for problem in alert.roots if problem.needs_person)
+    hosts = (problem.facts for problem in roots if isinstance(problem.facts, HostFacts))
+    return tuple(part for facts in hosts for part in list_host_notification_parts(facts))
 
 
 def _list_outages(key: str, alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:

@@ -53,7 +53,7 @@ class ProblemList:
         for problem in problems:
             subject = AlertSubject.from_problem(problem, self.at, self.list_causes(problem))
             yield subject
-            for part in problem.parts:
+            for part in problem.silence_parts:
                 yield replace(subject, digest=compute_subject_digest(f"{problem.key} {part}"))
 
     async def build_alerts(

@@ -9,7 +9,7 @@ import attrs
 import structlog
 
 from acme_manager.domain.alerts.runbook import find_runbook_entry
-from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.problems.problem import Blockage, Problem
 from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.errors import Unavailable
 from acme_manager.services.alerts.grouping import CertificateCase
@@ -73,9 +73,11 @@ class Rule:
             if time is not None and time.tzinfo is None:
                 raise ValueError(f"the time {time} has no time zone")
         for blockage in problem.blocks:
-            for key in (*blockage.explains.causes, *blockage.explains.runbook_keys):
-                if find_runbook_entry(key) is None:
-                    raise ValueError(f"the symptom '{key}' has no entry in runbook.toml")
+            _validate_blockage(blockage)
+        if problem.blocks and problem.subject.owners:
+            raise ValueError(
+                "`blocks` stops the renewals of all owners, so a rule for an owner's problem needs `reasons`"
+            )
         if problem.blocks and self.effect is not Effect.BLOCKS_RENEWALS:
             raise ValueError("a rule that sets `blocks` needs Effect.BLOCKS_RENEWALS")
         if problem.affects and self.effect is not Effect.UNMANAGED_HEALTH:
@@ -83,6 +85,21 @@ class Rule:
         is_indexed = self.reasons is not None or isinstance(problem.facts, CertificateCase)
         if problem.outage_at and not is_indexed and problem.subject.is_certificate:
             raise ValueError("a rule that reports the outage of a managed certificate needs `reasons`")
+
+
+def _validate_blockage(blockage: Blockage) -> None:
+    """Raise ValueError for an unknown symptom, or for fields that don't work together."""
+    for key in (*blockage.explains.causes, *blockage.explains.runbook_keys):
+        if find_runbook_entry(key) is None:
+            raise ValueError(f"the symptom '{key}' has no entry in runbook.toml")
+    if sum(map(bool, (blockage.issuer, blockage.dns_provider, blockage.dns_credentials))) > 1:
+        raise ValueError("a blockage can have only one of `issuer`, `dns_provider` and `dns_credentials`")
+    if blockage.zones and not blockage.dns_credentials:
+        raise ValueError("a blockage with `zones` needs `dns_credentials`")
+    if blockage.profile is not None and not blockage.issuer:
+        raise ValueError("a blockage with `profile` needs `issuer`")
+    if blockage.stops_crls and (blockage.dns_provider or blockage.dns_credentials):
+        raise ValueError("a blockage of a DNS setting can't have `stops_crls`")
 
 
 def _validate_title(problem: Problem) -> None:

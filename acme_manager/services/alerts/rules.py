@@ -17,6 +17,7 @@ from acme_manager.services.alerts.endpoint_alerts import find_endpoint_problems
 from acme_manager.services.alerts.host_alerts import find_host_problems
 from acme_manager.services.alerts.identities import find_unrequested_identities
 from acme_manager.services.alerts.loss_alerts import find_lost_credentials, find_lost_names
+from acme_manager.services.alerts.node_alerts import validate_local_problem
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.operation_alerts import find_paused_operations
 from acme_manager.services.alerts.rate_limit_alerts import find_exhausted_rate_limits, find_insufficient_rate_limits
@@ -35,8 +36,18 @@ def _skip_if_unseen(find: Finder) -> Finder:
     return lambda state: find(state) if state.is_wanted(Subject()) else ()
 
 
-def _find_node_problems(state: NodeState) -> Iterable[Problem]:
-    own = system.find_local_problems(state.sources.context)
+def _find_local_problems(state: NodeState) -> Iterable[Problem]:
+    for problem in system.find_local_problems(state.sources.context):
+        validate_local_problem(problem)
+        yield problem
+
+
+LOCAL_RULE = Rule("a node", _find_local_problems, Effect.BLOCKS_RENEWALS)
+"""The part of the rule "nodes" whose result, or failure, each node publishes."""
+
+
+async def _find_node_problems(state: NodeState) -> Iterable[Problem]:
+    own = await LOCAL_RULE.run(state)
     return state.sources.node_alerts.merge_problems(own, is_shared=state.reader.is_receiver)
 
 

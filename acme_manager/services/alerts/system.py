@@ -222,7 +222,7 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
                     explains=Symptoms(runbook_keys=_DNS_WRITE_FAILURES),
                 ),
             ),
-            parts=tuple(failures) if can_store_parts else (),
+            silence_parts=tuple(failures) if can_store_parts else (),
             fix=_build_credentials_fix(context, name),
         )
 
@@ -348,7 +348,7 @@ def build_dependency_problem(part: str, error: str = "") -> Problem:
 
 
 def iter_dependency_blockages(part: str) -> Iterator[Blockage]:
-    """Yield what the failure of a part of `/ready` stops."""
+    """Yield what the failure of a part of `/ready` stops. Other nodes derive this from the problem's key."""
     kind, _, name = part.partition(" ")
     if name and kind == "plugin":
         yield Blockage(explains=Symptoms(runbook_keys=(HookFailed.runbook_key,)))
@@ -470,13 +470,8 @@ def get_no_leader_alert(context: SystemAlertContext) -> Alert | None:
 
 
 def find_local_problems(context: SystemAlertContext) -> Iterator[Problem]:
-    """Yield the problems that only this node can detect about itself."""
+    """Yield the problems that only this node can detect about itself. node_alerts.py limits their fields."""
     yield from _find_failing_dependencies(context)
     yield from _find_configuration_problems(context)
     if context.plain_http.exposed:
         yield Problem(key="plain http", code="plain http")
-
-
-def node_local_alerts(context: SystemAlertContext) -> Sequence[Alert]:
-    """Return this node's own problems in the form that nodes exchange."""
-    return [describe_from_runbook([problem], Reader()) for problem in find_local_problems(context)]

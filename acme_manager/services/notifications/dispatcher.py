@@ -50,12 +50,7 @@ from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.alerts.notified_alerts import select_notified_alerts
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.alerts.server_url import server_url
-from acme_manager.services.alerts.system import (
-    NO_LEADER_ALERT_KEY,
-    SystemAlertContext,
-    get_no_leader_alert,
-    node_local_alerts,
-)
+from acme_manager.services.alerts.system import NO_LEADER_ALERT_KEY, SystemAlertContext, get_no_leader_alert
 from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.stored import RecordTooLarge
 from acme_manager.services.notifications.history import SENT_NOTIFICATIONS, StatesByReceiver, decode_notification_states
@@ -115,7 +110,7 @@ class NotificationDispatcher:
             self._addresses_refreshed_at = trio.current_time()
             self._refreshed_names = names
             await self.notifier.refresh_receiver_addresses()
-        self.alerts.node_alerts.exchange(node_local_alerts(self.context), trio.current_time())
+        await self.alerts.exchange_node_problems()
         if self.context.cluster.is_leader():
             if self.deps.state.loaded.is_set():
                 await self._dispatch_as_leader(has_all_receivers=has_all_receivers)

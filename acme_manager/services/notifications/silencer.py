@@ -11,7 +11,7 @@ from acme_manager.domain.alerts.silence import AlertSubject, Silence
 from acme_manager.domain.audit.actions import WORSE_ALERT_DETAIL_PREFIX
 from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.services.alerts.compatibility import get_silence_scope
+from acme_manager.services.alerts.compatibility import get_silence_scope_before_format_29
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.audit.change import record_system_change
 from acme_manager.services.audit.log import AuditLog
@@ -32,10 +32,16 @@ class Silencer:
         silences = [silence for silence in self.store.list_active() if silence.created_at <= problems.at]
         if not silences:
             return
-        subjects_by_scope = defaultdict[object, list[AlertSubject]](list)
+        subjects_by_group = defaultdict[object, list[AlertSubject]](list)
+        subjects_by_earlier_scope = defaultdict[object, list[AlertSubject]](list)
         async for problem in CooperativeIterator(problems.problems):
-            subjects_by_scope[get_silence_scope(problem)] += problems.iter_silence_subjects([problem])
+            subjects = list(problems.iter_silence_subjects([problem]))
+            subjects_by_group[problem.group_key, problem.caused_by] += subjects
+            subjects_by_earlier_scope[get_silence_scope_before_format_29(problem)] += subjects
         async for silence in CooperativeIterator(silences):
+            subjects_by_scope = (
+                subjects_by_group if silence.includes_consequences is True else subjects_by_earlier_scope
+            )
             if any(map(silence.is_exceeded_by, subjects_by_scope.values())):
                 detail = WORSE_ALERT_DETAIL_PREFIX + silence.title
                 subject = Ref(kind=ObjectKind.SILENCE, name=silence.id)

@@ -9,10 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
+from acme_manager.domain.problems.active_alert import describe_from_runbook
 from acme_manager.domain.problems.problem import Blockage, Problem, Symptoms
 from acme_manager.domain.problems.visibility import Reader, Subject, can_see
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -235,3 +237,53 @@ async def test_group_lists_each_reason_once(monkeypatch):
         found += [replace(PROBLEM, key=str(number), group="all", reason=f"error {number // 2}") for number in range(24)]
         (alert,) = await site.call("GET", "alerts")
         assert "Error 8. Error 9. Further reasons: 2." in str(alert)
+
+
+async def test_blockage_of_dns_credentials_without_zones_stops_all_their_zones(monkeypatch):
+    found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
+    async with open_site(monkeypatch) as site:
+        await send(site.api, "PUT /dns/credentials/corp", 201, DNS | {"zones": ["bad.test"]})
+        publish_certificate(site, "alice", "a.bad.test", 45, dns_challenge="corp")
+        for zones, count in (((), 1), (("other.test",), 0), (("bad.test",), 1)):
+            found[:] = [replace(PROBLEM, blocks=(Blockage(dns_credentials="corp", zones=zones, explains=Symptoms()),))]
+            assert len(await site.call("GET", "alerts", "alice")) == count
+
+
+async def test_unsupported_blockage_is_refused(monkeypatch):
+    found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
+    async with open_site(monkeypatch) as site:
+        for subject, fields in (
+            (Subject(shared_with=("bob",)), {"issuer": "test"}),
+            (CERTIFICATE, {}),
+            (Subject(), {"issuer": "test", "dns_credentials": "corp"}),
+            (Subject(), {"dns_provider": "route53", "zones": ("a.test",)}),
+            (Subject(), {"dns_provider": "route53", "stops_crls": True}),
+            (Subject(), {"profile": "shortlived"}),
+        ):
+            found[:] = [replace(PROBLEM, subject=subject, blocks=(Blockage(explains=Symptoms(), **fields),))]
+            assert "Alerts about tests may be missing" in str(await site.call("GET", "alerts"))
+
+
+async def test_text_that_tries_to_control_notifications_is_refused(monkeypatch):
+    def describe(problems, reader):
+        return replace(describe_from_runbook(problems, reader), cause="shared")
+
+    found = add_rule(monkeypatch)
+    async with open_site(monkeypatch) as site:
+        found.append(replace(PROBLEM, describe=describe))
+        assert "internal error (ValueError)" in str(await site.call("GET", "alerts"))
+
+
+@pytest.mark.parametrize("is_before_upgrade", [False, True])
+async def test_new_problem_of_a_group_ends_its_silence_unless_silenced_one_by_one(is_before_upgrade, monkeypatch):
+    found = add_rule(monkeypatch)
+    async with open_site(monkeypatch) as site:
+        found.append(replace(PROBLEM, group="all"))
+        with monkeypatch.context() as patch:
+            if is_before_upgrade:
+                patch.setattr(formats, "ALERT_LEVELS", formats.NEWEST + 1)
+            await site.silence("")
+        assert await list_notifications(site) == []
+        found.append(replace(PROBLEM, key="second", group="all"))
+        assert await list_notifications(site) == [(ADMINISTRATORS, "problem")]
+        assert bool(await site.call("GET", "silences")) == is_before_upgrade

@@ -15,8 +15,10 @@ import pytest
 import trio
 
 from acme_manager.config.model import CommonConfig
+from acme_manager.domain.problems.active_alert import describe_from_runbook
+from acme_manager.domain.problems.visibility import Reader
 from acme_manager.observability.recent_warnings import recent_warnings
-from acme_manager.services.alerts.system import node_local_alerts
+from acme_manager.services.alerts.system import find_local_problems
 from acme_manager.services.health.monitors import (
     ABSENT_MEMBER_GRACE_SECONDS,
     CONFIG_ROLLOUT_GRACE_SECONDS,
@@ -104,7 +106,8 @@ async def test_differing_issuers_are_reported_after_a_propagation_delay(
         message = (await check())["issuers"] or ""
         assert message == "corp: points to one CA on a, c, and to another CA on b; new, newer: missing on c"
         await services.health.dependencies.run_probe(check)
-        (alert,) = (alert for alert in node_local_alerts(services.alerts.context) if alert.key == "issuers")
+        (problem,) = (problem for problem in find_local_problems(services.alerts.context) if problem.key == "issuers")
+        alert = describe_from_runbook([problem], Reader())
         assert alert.title == "The nodes have different issuer configurations"
         assert alert.detail.startswith(f"{message}. Use the same `issuer` section")
         for node in ("a", "b", "c"):

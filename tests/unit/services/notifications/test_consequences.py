@@ -102,10 +102,10 @@ async def test_owner_silences_only_its_own_part_of_a_cause(problems, monkeypatch
 
 async def test_later_zone_or_host_of_a_notified_cause_is_sent_only_if_worse(problems, monkeypatch):
     async with open_site(monkeypatch) as site:
-        problems += [replace(CAUSE, parts=("a.test",)), build_consequence("alice", "web1")]
+        problems += [replace(CAUSE, silence_parts=("a.test",)), build_consequence("alice", "web1")]
         await site.dispatch()
         await site.restart()
-        problems[0] = replace(CAUSE, parts=("a.test", "b.test"))
+        problems[0] = replace(CAUSE, silence_parts=("a.test", "b.test"))
         problems.append(build_consequence("alice", "web2"))
         assert await list_notified_receivers(site) == []
         problems.append(build_consequence("alice", "web3", outage_at=NOW))
