@@ -70,6 +70,16 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(filter(None, groups), key=lambda group: group.condition.urgency)
 
 
+class PermittedSteps(msgspec.Struct, frozen=True):
+    """The `steps` that a viewer may take for an alert's certificates, and the `unblocked` steps among them.
+
+    A blocked step fails unless its cause was fixed unnoticed, such as at the DNS provider.
+    """
+
+    steps: set[FixStep]
+    unblocked: set[FixStep]
+
+
 class FirstPredictedOutage:
     """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
 
@@ -216,6 +226,25 @@ async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation
     return [
         (operation, await service.get_progress(operation)) for operation in operations if not operation.state.is_final
     ]
+
+
+def find_permitted_steps(viewer: Viewer, alert: ActiveAlert, group: CertificateCaseGroup) -> PermittedSteps:
+    """Select among RENEW, RETRY_ALL and DISMISS. `group` has all certificates and failed requests of the alert."""
+    orders = set[FixStep]()
+    if viewer.can_change_certificate(Scope.UPDATE, group.first.id):
+        orders = {FixStep.RETRY_ALL, FixStep.RENEW} if group.count == 1 else {FixStep.RETRY_ALL}
+    has_active_cause = alert.foreign_cause is not None or not is_about_certificates(alert)
+    steps = set[FixStep]()
+    unblocked = set[FixStep]()
+    for problem in alert.problems:
+        if isinstance(problem.facts, CertificateCase):
+            steps |= orders.intersection(problem.fix.steps)
+            if not has_active_cause and problem.fix.blocker is None:
+                unblocked |= orders.intersection(problem.fix.steps)
+    if any(can_dismiss(viewer, case) for case in group.cases):
+        steps.add(FixStep.DISMISS)
+        unblocked.add(FixStep.DISMISS)
+    return PermittedSteps(steps, unblocked)
 
 
 def can_dismiss(viewer: Viewer, case: CertificateCase) -> bool:

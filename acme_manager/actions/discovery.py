@@ -24,6 +24,7 @@ from acme_manager.domain.discovery.discovered import (
     build_discovery_report_from_file,
     extract_discovery_fields,
 )
+from acme_manager.domain.health.status_labels import OUTDATED_ON_HOST_LABEL
 from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
@@ -53,7 +54,7 @@ _CSV_COLUMNS = (
 )
 VERDICT_BADGES = {
     DiscoveredCertificateStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
-    DiscoveredCertificateStatus.REPLACED: (Severity.WARN, "Outdated on host"),
+    DiscoveredCertificateStatus.REPLACED: (Severity.WARN, OUTDATED_ON_HOST_LABEL),
     DiscoveredCertificateStatus.IGNORED: (Severity.QUIET, "Ignored"),
     DiscoveredCertificateStatus.MANAGED: (Severity.GOOD, "Managed or replaced"),
 }

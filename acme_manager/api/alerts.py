@@ -17,8 +17,8 @@ from acme_manager.actions.alerts import (
     dismiss_failed_requests,
     find_certificate_to_restore,
     find_issuer_to_leave,
+    find_permitted_steps,
     find_visible_alert,
-    is_about_certificates,
     is_outage_confirmed,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
@@ -287,16 +287,13 @@ def _convert_consequence(consequence: ActiveAlert) -> AlertConsequence:
 
 
 def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateCaseGroup) -> Iterator[AlertAction]:
-    first = group.first
     path = f"{routes.url_prefix}/{compute_alert_id(alert)}"
-    has_active_cause = alert.foreign_cause is not None or not is_about_certificates(alert)  # an order would fail again
-    if not has_active_cause and viewer.can_change_certificate(Scope.UPDATE, first.id):
-        steps = {step for problem in alert.roots if problem.fix.blocker is None for step in problem.fix.steps}
-        if group.count == 1 and FixStep.RENEW in steps:
-            yield _build_certificate_action("renew", "Renew now", first.id)
-        elif FixStep.RETRY_ALL in steps:
-            yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
-    if any(can_dismiss(viewer, case) for case in group.cases):
+    steps = find_permitted_steps(viewer, alert, group).unblocked  # a script would repeat an order that fails
+    if FixStep.RENEW in steps:
+        yield _build_certificate_action("renew", "Renew now", group.first.id)
+    elif FixStep.RETRY_ALL in steps:
+        yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
+    if FixStep.DISMISS in steps:
         yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)
 
 

@@ -57,7 +57,7 @@ def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, 
     behind.call(neglect, behind.value)
     page, problems = admin.page, admin.page.locator("#alerts")
     admin.go()
-    zone = problems.locator(".alert").filter(has_text="DNS zone not found: 2 certificates in lost.example")
+    zone = problems.locator(".alert").filter(has_text="2 renewal failed").filter(has_text=LOST[0])
     host = problems.locator(".alert").filter(has_text="lb-1 serves 3 old certificates")
     expect(zone).to_contain_text("is not authoritative for any zone")
     expect(host).to_be_visible()

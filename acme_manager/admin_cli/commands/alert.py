@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import shlex
+from urllib.parse import parse_qsl, urlsplit
 
 import click
 
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate_lookup import format_certificate_command
+from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, format_certificate_command
 from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError
-from acme_manager.admin_cli.object_names import format_id
+from acme_manager.admin_cli.object_names import format_id, format_owner
 from acme_manager.admin_cli.options import limit_option, search_argument
 from acme_manager.admin_cli.output import Columns, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time_with_distance
+from acme_manager.object_ids import DEFAULT_OWNER
 
 _MAX_SUMMARIZED_CERTIFICATES = 3
+_SERVER_CERTIFICATE = CertificateRef("acme-server", name="api.tls")
 _COLUMNS: Columns = {
     "ID": "id",
     "Severity": lambda alert: color_by_severity(alert["severity"], alert["severity"]),
@@ -60,6 +63,19 @@ def _describe_fix(alert: JsonObject) -> str:
     return adapt_advice_to_terminal(text, format_certificate_command("csr", alert["certificates"][0]["id"]))
 
 
+def _format_certificate(certificate_id: str) -> str:
+    """Like `format_id`, but also omit the owner of the server's own certificate."""
+    if certificate_id == _SERVER_CERTIFICATE.id and not format_owner(DEFAULT_OWNER):
+        return _SERVER_CERTIFICATE.name
+    return format_id(certificate_id)
+
+
+def _format_follow_up(verb: str, certificate_id: str) -> str:
+    if certificate_id == _SERVER_CERTIFICATE.id:
+        return format_command("certificate", verb, _format_certificate(certificate_id))
+    return format_certificate_command(verb, certificate_id)
+
+
 def print_alert(alert: JsonObject) -> None:
     """Print an alert with its fix, and the commands that follow it up."""
     print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
@@ -76,14 +92,16 @@ def print_alert(alert: JsonObject) -> None:
     if alert["remedy"]:
         lines.append(_describe_fix(alert))
     certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]
-    lines += [f"Details: {format_certificate_command('show', id)}" for id in certificate_ids]
+    lines += [f"Details: {_format_follow_up('show', id)}" for id in certificate_ids]
     if alert["certificate_count"] > _MAX_SUMMARIZED_CERTIFICATES:
         lines.append(f"All {alert['certificate_count']} certificates: acme-manager alert show {alert['id']}")
     for action in alert["actions"]:
         if action["name"] in {"retry", "dismiss"}:
             lines.append(f"{action['label']}: {format_command('alert', action['name'], alert['id'])}")
-        elif action["name"] in {"renew", "restore"} and certificate_ids:
-            lines.append(f"{action['label']}: {format_certificate_command(action['name'], certificate_ids[0])}")
+        elif action["name"] in {"renew", "restore"}:
+            query = dict(parse_qsl(urlsplit(action["path"]).query))
+            reference = CertificateRef.from_json(query | action["body"])
+            lines.append(f"{action['label']}: {_format_follow_up(action['name'], reference.id)}")
     for line in filter(None, lines):
         print_line("  " + adapt_advice_to_terminal(line).replace("\n", "\n  "))
 
@@ -121,7 +139,7 @@ def show_alert(session: Session, alert_id: str) -> None:
             ("Since", format_time_with_distance(alert["since"])),
             ("Outage", format_time_with_distance(alert["outage_at"])),
             ("Next attempt", format_time_with_distance(alert["next_attempt_at"])),
-            ("Certificates", [format_id(certificate["id"]) for certificate in alert["certificates"]]),
+            ("Certificates", [_format_certificate(certificate["id"]) for certificate in alert["certificates"]]),
             ("Runbook", alert["runbook"] and f"{session.context.urls[0]}/{alert['runbook'].lstrip('/')}"),
         ]
     )

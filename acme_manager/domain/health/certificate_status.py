@@ -21,7 +21,16 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.health.condition_rules import evaluate_condition
-from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.health.status_labels import (
+    DEPLOYED_LABEL,
+    DEPLOYING_LABEL,
+    EXPIRED_ON_HOST_LABEL,
+    NOT_DEPLOYED_LABEL,
+    NOT_VERIFIED_LABEL,
+    OUTDATED_ON_HOST_LABEL,
+    REVOKED_ON_HOST_LABEL,
+    get_condition_label,
+)
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 
 _VALID_CODES = frozenset({ConditionCode.ARRIVING, ConditionCode.ISSUED, ConditionCode.UNSEEN, ConditionCode.FINE})
@@ -49,13 +58,13 @@ class DeploymentState(enum.StrEnum):
 
 
 DEPLOYMENT_BADGES: Mapping[DeploymentState, tuple[Severity, str]] = {
-    DeploymentState.EXPIRED: (Severity.BAD, "Expired on host"),
-    DeploymentState.REVOKED: (Severity.BAD, "Revoked on host"),
-    DeploymentState.OUTDATED: (Severity.WARN, "Outdated on host"),
-    DeploymentState.NOT_DEPLOYED: (Severity.WARN, "Not deployed"),
-    DeploymentState.DEPLOYING: (Severity.BUSY, "Deploying"),
-    DeploymentState.UNVERIFIED: (Severity.QUIET, "Not verified"),
-    DeploymentState.DEPLOYED: (Severity.GOOD, "Deployed"),
+    DeploymentState.EXPIRED: (Severity.BAD, EXPIRED_ON_HOST_LABEL),
+    DeploymentState.REVOKED: (Severity.BAD, REVOKED_ON_HOST_LABEL),
+    DeploymentState.OUTDATED: (Severity.WARN, OUTDATED_ON_HOST_LABEL),
+    DeploymentState.NOT_DEPLOYED: (Severity.WARN, NOT_DEPLOYED_LABEL),
+    DeploymentState.DEPLOYING: (Severity.BUSY, DEPLOYING_LABEL),
+    DeploymentState.UNVERIFIED: (Severity.QUIET, NOT_VERIFIED_LABEL),
+    DeploymentState.DEPLOYED: (Severity.GOOD, DEPLOYED_LABEL),
     DeploymentState.NOT_REPORTED: (Severity.QUIET, "Not reported"),
 }
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import (
     REQUESTED_RENEWAL_REASON_PREFIX,
     BlockingSetting,
@@ -14,11 +15,16 @@ from acme_manager.domain.health.condition import (
     ConditionCode,
     ConditionRemedy,
 )
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.problems.problem import Blockage, Fix, FixStep, Problem
 from acme_manager.domain.problems.visibility import Subject
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.alerts.blockages import BlockageIndex
-from acme_manager.services.alerts.credentials_fix import build_missing_credentials_fix, find_credentials_fix
+from acme_manager.services.alerts.credentials_fix import (
+    build_missing_credentials_fix,
+    find_credentials_fix,
+    list_required_credentials,
+)
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import ProblemSources
 from acme_manager.services.alerts.renewal_blockers import has_healthy_fallback_ca
@@ -26,6 +32,7 @@ from acme_manager.services.alerts.system import SystemAlertContext
 
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
+_FAILED_RENEWAL_CODES = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
 _IMPORT_CODES = frozenset({ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED})
 # These conditions outrank UNRENEWABLE, and so don't say whether the settings allow a renewal.
 _REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED, ConditionCode.UNTRUSTED})
@@ -43,8 +50,9 @@ class CertificateFixes:
     def __init__(self, sources: ProblemSources) -> None:
         self._context = sources.context
         self._attempts = sources.attempts
-        findings = self._context.issuer_findings.all()
-        self._unavailable_issuers = {name for name, finding in findings.items() if not finding.ok}
+        self._cluster_state = sources.deps.state
+        self._findings = self._context.issuer_findings.all()
+        self._unavailable_issuers = {name for name, finding in self._findings.items() if not finding.ok}
 
     def choose(self, case: CertificateCase) -> Fix:
         """Return the steps that can end a problem, and the page of the related setting."""
@@ -53,10 +61,33 @@ class CertificateFixes:
             steps += (FixStep.DISMISS,)
         if _needs_another_issuer(case.condition, case.issuer, self._unavailable_issuers):
             return prepend_steps(Fix(steps=steps), FixStep.CHANGE_ISSUER)
-        cause_fix = self._find_settings_fix(case) or find_credentials_fix(self._context, case.about, case.condition)
+        cause_fix = self._find_settings_fix(case)
+        if cause_fix is None and not self.is_cause_fixed(case):
+            cause_fix = find_credentials_fix(self._context, case.about, case.condition)
         if cause_fix is not None:
             return prepend_steps(replace(cause_fix, steps=steps), FixStep.FIX_CAUSE)
         return replace(_FIX_BY_REMEDY.get(case.condition.remedy, Fix()), steps=steps)
+
+    def is_cause_fixed(self, case: CertificateCase) -> bool:
+        """Return True if the issuer or the DNS credentials behind a repeatable order were fixed after its failure."""
+        condition = case.condition
+        if explain_why_not_repeatable(case, self._attempts):
+            return False
+        failed_at = None
+        if condition.code in _FAILED_RENEWAL_CODES:
+            failed_at = self._cluster_state.get_renewal_state(case.about).noted_at
+        elif condition.code is not ConditionCode.REQUEST_FAILED:
+            return False
+        if is_caused_by_issuer(condition):
+            finding = self._findings.get(case.issuer)
+            return failed_at is not None and finding is not None and finding.ok and finding.since > failed_at
+        context = self._context
+        if condition.runbook_key != "credentials" or context.cluster.get_data_format() < formats.DNS_ZONE_FAILURES:
+            return False
+        statuses = [context.dns_status.get_status(name) for name in list_required_credentials(context, case.about)]
+        # A renewal records a rejection, and only a change of the credentials removes their status.
+        was_recorded = failed_at is not None
+        return bool(statuses) and all(was_recorded if status is None else status.ok for status in statuses)
 
     def _find_settings_fix(self, case: CertificateCase) -> Fix | None:
         if case.condition.code not in _REPLACEMENT_CODES and case.condition.runbook_key != "unrenewable credentials":

@@ -38,18 +38,12 @@ def find_credentials_fix(
         return link and Fix(link.page, "Set up DNS credentials", read_only_page="dns")
     if condition.cause != "credentials" and condition.runbook_key != "DNS provider unavailable":
         return None
-    names = _list_names(certificate)
-    failing = []
-    for credentials in context.settings.config.dns_credentials.values():
-        status = context.dns_status.get_status(credentials.name)
-        if status is not None and not status.ok:
-            zones = (status.domain, *credentials.zones)  # with a CNAME, the domain is outside the zones
-            if any(is_within_zone(name, zone) for name in names for zone in zones):
-                failing.append(credentials.name)
+    statuses = {name: context.dns_status.get_status(name) for name in list_required_credentials(context, certificate)}
+    failing = [name for name, status in statuses.items() if status is not None and not status.ok]
     link = build_credentials_link(context.settings.config, "", failing[0]) if len(failing) == 1 else None
     if link is not None:
         return Fix(link.page, "Edit DNS credentials", read_only_page="dns")
-    if condition.cause == "credentials" and not has_working_credentials(context, certificate):
+    if condition.cause == "credentials":
         return Fix("dns", "Check DNS credentials", read_only_page="dns")
     return None
 
@@ -83,19 +77,11 @@ def build_credentials_link(config: Config, zone: str, provider: str) -> Fix | No
     return Fix(url, "Add credentials for this zone")
 
 
-def has_working_credentials(context: SystemAlertContext, certificate: Certificate) -> bool:
-    """Return True if each name of a certificate has DNS credentials, and their latest test or order has succeeded."""
-    provider = get_dns_provider(context, certificate) or AUTO
-    for name in _list_names(certificate):
-        statuses = [
-            context.dns_status.get_status(credentials.name)
-            for credentials in context.settings.config.dns_credentials.values()
-            if provider in {AUTO, credentials.name, credentials.provider}
-            and any(is_within_zone(name, zone) for zone in credentials.zones)
-        ]
-        if not statuses or not all(status is not None and status.ok for status in statuses):
-            return False
-    return True
+def list_required_credentials(context: SystemAlertContext, certificate: Certificate) -> set[str]:
+    """Return the names of the DNS credentials without which a certificate's order fails."""
+    configured = context.settings.config.dns_credentials
+    writers = context.renewability.evaluate(certificate).writers.values()
+    return {name for names in writers for name in names[:1] if name in configured}
 
 
 def _list_names(certificate: Certificate) -> Sequence[str]:

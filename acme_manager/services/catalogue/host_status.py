@@ -20,7 +20,13 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import ConditionInputs
-from acme_manager.domain.health.status_labels import HOST_USE_LABELS, KEY_EXPOSED_ON_HOST_LABEL, UNTRUSTED_ON_HOST_LABEL
+from acme_manager.domain.health.status_labels import (
+    EXPIRED_ON_HOST_LABEL,
+    HOST_USE_LABELS,
+    KEY_EXPOSED_ON_HOST_LABEL,
+    REVOKED_ON_HOST_LABEL,
+    UNTRUSTED_ON_HOST_LABEL,
+)
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
@@ -68,14 +74,14 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     def label(self) -> str:
         """The label of the state."""
         if self.is_expired:
-            return "Expired on host"
+            return EXPIRED_ON_HOST_LABEL
         if self.has_leaked_key and not self.is_rejected:
             return KEY_EXPOSED_ON_HOST_LABEL
         if self.untrusted and not self.revoked:
             return UNTRUSTED_ON_HOST_LABEL
         if self.use is HostDeploymentStatus.CURRENT and self.installed.lacks_chain and not self.revoked:
             return "Chain not served"
-        return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]
+        return REVOKED_ON_HOST_LABEL if self.revoked else HOST_USE_LABELS[self.display_state]
 
     @property
     def is_rejected(self) -> bool:

@@ -11,7 +11,6 @@ from operator import itemgetter
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
@@ -20,6 +19,7 @@ from acme_manager.actions.alerts import (
     compute_alert_id,
     find_certificate_to_restore,
     find_issuer_to_leave,
+    find_permitted_steps,
     is_about_certificates,
     rank_alert_urgency,
 )
@@ -46,7 +46,6 @@ from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
-from acme_manager.services.alerts.credentials_fix import has_working_credentials
 from acme_manager.services.alerts.grouping import CertificateCase, CertificateCaseGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificates.form_helpers import build_retry_request_url
@@ -79,7 +78,7 @@ class FailureHistory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
-    """An `alert`, or a `group` of certificates with the same problem. The first of the `actions` is the main one."""
+    """An `alert`, with a `group` if its roots are certificates. The first of the `actions` is the main one."""
 
     key: str
     severity: Severity
@@ -88,7 +87,7 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
     actions: Sequence[AlertAction]
     explanation: AlertExplanation
     silenced_until: datetime | None = None
-    alert: Alert | None = None
+    alert: Alert
     group: CertificateCaseGroup | None = None
     history: FailureHistory | None = None
     consequences: Sequence[ActiveAlert] = ()
@@ -120,7 +119,7 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
         actions.append(AlertAction("Troubleshooting", summary.runbook_link))
     affected = get_certificate_group(alert.problems) if group is None else None
     if affected is not None:
-        actions += _iter_group_actions(viewer, alert.problems, affected)
+        actions += _iter_group_actions(viewer, alert, affected)
     if viewer.session is not None:
         issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
@@ -132,8 +131,8 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
         severity=summary.severity,
         outage_at=summary.by,
         link=summary.page,
-        explanation=_explain_group(viewer, group) if group else explain_alert(summary),
-        alert=None if group else summary,
+        explanation=explain_condition(group.condition, is_admin=viewer.admin) if group else explain_alert(summary),
+        alert=summary,
         group=group,
         history=_read_failure_history(group.first.id) if group else None,
         actions=actions,
@@ -199,14 +198,6 @@ def find_cause_action(viewer: Viewer, fix: Fix) -> AlertAction | None:
     return None
 
 
-def _explain_group(viewer: Viewer, group: CertificateCaseGroup) -> AlertExplanation:
-    explanation = explain_condition(group.condition, is_admin=viewer.admin)
-    context = current_services().alerts.context
-    if group.condition.cause == "credentials" and has_working_credentials(context, group.first.about):
-        return replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
-    return explanation
-
-
 def _iter_page_actions(viewer: Viewer, alert: Alert) -> Iterator[AlertAction]:
     deleted_id = find_certificate_to_restore(viewer, alert)
     if deleted_id is not None and viewer.session is not None:
@@ -221,7 +212,7 @@ def _iter_fix_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateCase
     first = group.first
     steps = []
     if group.count > 1:
-        steps = list(_iter_group_actions(viewer, alert.roots, group))
+        steps = list(_iter_group_actions(viewer, alert, group))
     elif _may_change(viewer, Scope.UPDATE if first.has_certificate else Scope.CREATE, first.id):
         steps = list(_iter_step_actions(viewer, fix.steps, first))
         if FixStep.REPLACE_KEY in fix.steps:
@@ -257,15 +248,16 @@ def _iter_step_actions(viewer: Viewer, steps: Iterable[FixStep], case: Certifica
             yield AlertAction("Retry now", "certificate-renew", fields)
 
 
-def _iter_group_actions(
-    viewer: Viewer, problems: Iterable[Problem], group: CertificateCaseGroup
-) -> Iterator[AlertAction]:
+def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateCaseGroup) -> Iterator[AlertAction]:
+    if viewer.session is None:
+        return
     fields = build_certificate_query_params(group.first.id)
-    fixes = [problem.fix for problem in problems if isinstance(problem.facts, CertificateCase)]
-    if any(FixStep.RETRY_ALL in fix.steps for fix in fixes) and _may_change(viewer, Scope.UPDATE, group.first.id):
+    steps = find_permitted_steps(viewer, alert, group).steps
+    if FixStep.RETRY_ALL in steps:
         yield AlertAction("Retry all", "certificates-retry", fields)
-    if all(FixStep.DISMISS in fix.steps for fix in fixes) and _may_change(viewer, Scope.CREATE, group.first.id):
-        yield AlertAction("Dismiss all", "certificates-dismiss", fields)
+    if FixStep.DISMISS in steps:
+        text = "Dismiss failed requests" if group.certificate_cases else "Dismiss all"
+        yield AlertAction(text, "certificates-dismiss", fields)
 
 
 def _may_change(viewer: Viewer, scope: Scope, certificate_id: CertificateId) -> bool:

@@ -46,6 +46,7 @@ from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
+from acme_manager.services.alerts.certificate_alerts import get_certificate_group
 from acme_manager.services.alerts.grouping import (
     CertificateCase,
 )
@@ -285,8 +286,9 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
 
 
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateCase]:
-    """Return all cases with the same problem as a certificate or failed request."""
-    groups = (await collect_all_visible_alerts(viewer)).list_certificate_groups()
+    """Return all cases of the alert that covers a certificate or failed request."""
+    visible = await collect_all_visible_alerts(viewer)
+    groups = filter(None, (get_certificate_group(alert.problems) for alert in visible.alerts))
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
 
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.errors import IssuerUnavailable
 from tests.parts.admin_cli import run_cli
 from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.world import ALICE, certificate_params
 
 
 async def test_csr_command_names_the_certificate_and_reasons_are_sentences() -> None:
@@ -23,3 +27,32 @@ async def test_csr_command_names_the_certificate_and_reasons_are_sentences() -> 
         api.world.state.publish_renewal_state(failing.key, failure)
         api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
         assert "no such zone. " in (await run_cli("health", environ=environ)).stdout
+
+
+async def test_alert_about_a_deleted_certificate_prints_the_restore_command() -> None:
+    async with open_api() as api, serving(api.app) as server:
+        environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
+        certificate = (await api.world.certificates.request(ALICE, certificate_params(domain="gone.test"))).certificate
+        await run_cli("certificate", "delete", "gone.test", "--yes", environ=environ)
+        installed = InstalledCertificate(
+            issuer="test",
+            domain="gone.test",
+            fingerprint=certificate.fingerprint,
+            served=ServedCertificateProbe(ok=True),
+        )
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=(installed,)))
+        output = (await run_cli("status", environ=environ)).stdout
+        assert "Restore: acme-manager certificate restore alice/test/gone.test\n" in output
+
+
+async def test_alert_names_the_owner_of_the_server_certificate_only_among_chosen_owners() -> None:
+    async with open_api() as api, serving(api.app) as server:
+        environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
+        certificate = replace(issued("server.example", 70, fingerprint="a1"), owner="acme-server", name="api.tls")
+        api.world.state.publish_certificate(certificate)
+        failure = RenewalState(leaf="a1", failures=3, error="no such zone", cause="dns")
+        api.world.state.publish_renewal_state(certificate.key, failure)
+        assert "certificate show api.tls\n" in (await run_cli("status", environ=environ)).stdout
+        assert "server.example" in (await run_cli("certificate", "show", "api.tls", environ=environ)).stdout
+        await api.world.certificates.request(ALICE, certificate_params())
+        assert "certificate show acme-server/api.tls\n" in (await run_cli("status", environ=environ)).stdout

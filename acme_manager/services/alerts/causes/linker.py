@@ -7,18 +7,20 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts.causes.clock import ClockCauses
 from acme_manager.services.alerts.causes.deployments import DeploymentCauses
 from acme_manager.services.alerts.causes.installation import InstallationCauses
 from acme_manager.services.alerts.causes.orders import OrderCauses
-from acme_manager.services.alerts.certificate_fix import BlockerFixes
+from acme_manager.services.alerts.certificate_fix import BlockerFixes, CertificateFixes
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.catalogue.host_problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
 
 _RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
+_REPEAT_ADVICE = "The cause of this failure is no longer detected. Repeat the request."
 
 
 async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Problem]:
@@ -26,6 +28,7 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
     installation = InstallationCauses({problem.key: problem for problem in problems}, state.sources.context)
     clock = ClockCauses(state)
     orders = OrderCauses(installation, state)
+    fixes = CertificateFixes(state.sources)
     blocker_fixes = BlockerFixes(installation.problems, state.sources.context)
     deployments = DeploymentCauses(installation)
     async for problem in CooperativeIterator(problems):
@@ -48,9 +51,11 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
         if isinstance(problem.facts, CertificateCase):
             case = problem.facts
             problem = replace(problem, fix=blocker_fixes.prepend_to(problem.fix, case))
-            if orders.is_cause_fixed(case):
-                case = replace(case, condition=replace(case.condition, runbook_key="", advice=_RETRY_ADVICE))
-                return replace(problem, facts=case, awaits_retry=orders.can_wait_for_retry(case))
+            if fixes.is_cause_fixed(case):
+                is_automatic = case.condition.code is not ConditionCode.REQUEST_FAILED
+                advice = _RETRY_ADVICE if is_automatic else _REPEAT_ADVICE
+                case = replace(case, condition=replace(case.condition, runbook_key="", advice=advice))
+                return replace(problem, facts=case, awaits_retry=is_automatic and orders.can_wait_for_retry(case))
             return replace(problem, group=orders.find_shared_group(case) or problem.group)
         return problem
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.dns.challenge import is_within_zone
-from acme_manager.domain.alerts.explanation import is_caused_by_issuer
 from acme_manager.domain.certificates.certificate import is_server_certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import BlockingSetting, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.causes.installation import InstallationCauses
+from acme_manager.services.alerts.credentials_fix import list_required_credentials
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
@@ -20,7 +19,6 @@ from acme_manager.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 
 _MAX_RETRY_WAIT_DURING_OUTAGE = timedelta(minutes=15)
-_FAILED_ORDER_CODES = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
 _MISSING_CREDENTIALS_SYMPTOMS = frozenset({"unrenewable credentials", "no DNS credentials", "configuration"})
 
 
@@ -33,7 +31,6 @@ class OrderCauses:
         self._context = state.sources.context
         self._cluster_state = state.sources.deps.state
         self._blockages = BlockageIndex.collect(installation.problems.values(), self._context)
-        self._findings = self._context.issuer_findings.all()
         self._losses = CertificateLosses(state.sources.deps, LossKind.DNS_CREDENTIALS)
         self._lost_credentials = {
             certificate_key: problem.key
@@ -61,26 +58,6 @@ class OrderCauses:
         next_try = case.condition.next_try
         return not case.expired or (next_try is not None and abs(next_try - self._now) <= _MAX_RETRY_WAIT_DURING_OUTAGE)
 
-    def is_cause_fixed(self, case: CertificateCase) -> bool:
-        """Return True if the issuer or the DNS credentials behind a failed renewal were fixed after the failure."""
-        condition = case.condition
-        if condition.code not in _FAILED_ORDER_CODES or condition.next_try is None:
-            return False
-        failed_at = self._cluster_state.get_renewal_state(case.about).noted_at
-        if failed_at is None:
-            return False
-        if is_caused_by_issuer(condition):
-            finding = self._findings.get(case.issuer)
-            return finding is not None and finding.ok and finding.since > failed_at
-        if (
-            condition.runbook_key != "credentials"
-            or self._context.cluster.get_data_format() < formats.DNS_ZONE_FAILURES
-        ):
-            return False
-        # A rejection is recorded, and only a change of the credentials removes their status.
-        statuses = [self._context.dns_status.get_status(name) for name in self._list_credentials(case)]
-        return bool(statuses) and all(status is None or status.ok for status in statuses)
-
     def find_shared_group(self, case: CertificateCase) -> str:
         """Return one group across zones and issuers for missing DNS credentials, or for an unavailable DNS provider."""
         if self._lacks_credentials(case):
@@ -88,7 +65,7 @@ class OrderCauses:
         condition = case.condition
         if condition.runbook_key != "DNS provider unavailable" or condition.code in URGENT_REPLACEMENT_CODES:
             return ""
-        credentials = set(self._list_credentials(case))
+        credentials = list_required_credentials(self._context, case.about)
         return f"certificates\0DNS provider\0{credentials.pop()}" if len(credentials) == 1 else ""
 
     def _lacks_credentials(self, case: CertificateCase) -> bool:
@@ -133,9 +110,3 @@ class OrderCauses:
         domains = [level.about for level in exhausted if level.kind is RateLimitKind.DOMAIN]
         names = [identifier.value for identifier in case.about.identifiers]
         return problem.key if any(is_within_zone(name, domain) for name in names for domain in domains) else ""
-
-    def _list_credentials(self, case: CertificateCase) -> list[str]:
-        """Return the names of the DNS credentials without which the certificate's order fails."""
-        configured = self._context.settings.config.dns_credentials
-        writers = self._context.renewability.evaluate(case.about).writers.values()
-        return [name for names in writers for name in names[:1] if name in configured]

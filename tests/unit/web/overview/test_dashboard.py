@@ -260,7 +260,7 @@ async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
         admin = await administrator(api)
         page = await admin.get()
         ((title, alerts),) = alerts_by_title(page).items()
-        assert title == "DNS zone not found: 4 certificates in nowhere.example"
+        assert title == "Expired: gone.nowhere.example (3 more affected)"
         assert "1 expired, 2 renewal failed, 1 request failed" in alerts.text
         assert "Retry all" in alerts.text
         page = await admin.follow(await admin.submit(page.form("certificates-retry")))

@@ -88,7 +88,7 @@ async def test_retry_is_the_main_action_once_the_dns_credentials_work_again(tmp_
         scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "")
         overview = await read_page(scene, "")
         assert "Check DNS credentials" not in overview
-        assert overview.index("The credentials have worked since") < overview.index("Retry now")
+        assert overview.index("Retry now") < overview.index("no longer detected")
 
 
 async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(tmp_path):
