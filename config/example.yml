@@ -230,7 +230,7 @@ issuer:
 
 # The web UI and single sign-on (SSO): docs/access/single-sign-on.md.
 # ui:
-#   public_read: false                       # true shows the list of certificates without login (no private keys)
+#   public_read: false                       # true shows certificates and tokens without login (no secrets)
 #   session_duration: 12h                    # a session expires earlier if its token does
 #   external_url: "https://acme.example.com" # this server's URL in browsers; required for oidc. Default: none
 #   oidc:                                    # OpenID Connect. Default: none, users log in with the API key or a token

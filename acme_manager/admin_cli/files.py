@@ -72,12 +72,21 @@ class EmptySecret(InvalidInput):
 
 def read_secret_file(name: str) -> str:
     """Return the only line in a file or standard input. Raises InvalidInput, which never quotes the content."""
-    lines = read_text_file(name).strip().splitlines()
+    text = read_text_file(name)
+    lines = text.strip().splitlines()
     if len(lines) != 1:
         source = "standard input" if name == STANDARD_STREAM else name
         error_type = InvalidInput if lines else EmptySecret
         raise error_type(f"{source} must contain exactly one line with the secret, but has {len(lines)} lines")
-    return lines[0]
+    return trim_secret(text)
+
+
+def trim_secret(text: str) -> str:
+    """Remove the whitespace around a secret. Warn unless that is only the line end: other programs keep the rest."""
+    secret = text.strip()
+    if secret != text.rstrip("\r\n"):
+        click.echo("Warning: the password or secret is used without the whitespace at its start and end.", err=True)
+    return secret
 
 
 @contextmanager

@@ -17,7 +17,7 @@ import click
 
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, read_secret_file, write_file
+from acme_manager.admin_cli.files import STANDARD_STREAM, read_secret_file, trim_secret, write_file
 from acme_manager.admin_cli.text import escape_control_characters, format_value
 
 Color = Literal["green", "yellow", "red"]
@@ -149,7 +149,7 @@ def read_secret(label: str, file_name: str | None, option: str, *, repeat: bool 
     if file_name is not None:
         return read_secret_file(file_name)
     if can_prompt():
-        return str(click.prompt(label, hide_input=True, confirmation_prompt=repeat, err=True)).strip()
+        return trim_secret(click.prompt(label, hide_input=True, confirmation_prompt=repeat, err=True))
     try:
         return read_secret_file(STANDARD_STREAM)
     except InvalidInput as error:

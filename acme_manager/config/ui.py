@@ -56,7 +56,7 @@ class OidcConfig:
 class UiConfig:
     """`ui`."""
 
-    public_read: bool = False  # show metadata of all certificates to people who are not logged in
+    public_read: bool = False  # show metadata of all certificates and tokens to people who are not logged in
     # In seconds; a session ends earlier if its token does.
     session_duration: Annotated[float, _read_session_duration] = 12 * 3600.0
     external_url: Annotated[str, _read_external_url] = ""  # of the server in browsers, without a trailing slash

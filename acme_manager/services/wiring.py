@@ -239,6 +239,7 @@ def make_services(
     certificate_audit = CertificateAudit(deps, audit)
     limits = build_limit_services(deps, activity.progress)
     revocations = build_revocation_service(deps, activity.progress, certificate_audit)
+    shared_keys = revocations.revoker.signer.shared_keys
     endpoints = EndpointRegistry(deps)
 
     async def analyze_revocations(tokens: Sequence[Token]) -> Sequence[Impact]:
@@ -246,7 +247,7 @@ def make_services(
 
     owners = OwnerDirectory(deps.state, context.settings, endpoints.endpoints)
     access = build_access_services(
-        deps, owners, audit, activity, acme_clients, revocations.unrevoked, analyze_revocations
+        deps, owners, audit, activity, acme_clients, revocations.unrevoked, shared_keys, analyze_revocations
     )
     version_checker = VersionChecker(
         deps=deps,
@@ -284,7 +285,7 @@ def make_services(
         unrevoked=revocations.unrevoked,
         deps=deps,
         is_key_pinned=issuing.key_reuse.is_pinned,
-        versions=revocations.versions,
+        shared_keys=shared_keys,
         archive=revocations.archiver.archive,
     )
     impact = build_impact_analyzer(

@@ -7,7 +7,7 @@ from quart import Response
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.actions.certificates.details import PEM_CONTENT_TYPE, fetch_certificate_for_download
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.certificates import build_fingerprint_fields
+from acme_manager.domain.audit.certificates import build_key_download_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle, export_stored_certificate_as_pkcs12
 from acme_manager.errors import AccessDenied, InvalidRequest, NotAuthenticated
@@ -103,7 +103,7 @@ async def _fetch_with_private_key(viewer: Viewer, certificate_id: CertificateId)
     stored = await fetch_certificate_for_download(viewer, certificate_id)
     request = current_request()
     request.set_audit_subject(stored.certificate)
-    request.audit_fields = build_fingerprint_fields(stored)
+    request.audit_fields = build_key_download_fields(stored)
     if viewer.admin:  # only the audit log can tell an offboarding which keys an administrator has
         await store_audit_intent("the download of the private key")
     await confirm_private_key_access(viewer, stored.certificate)

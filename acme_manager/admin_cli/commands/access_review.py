@@ -88,6 +88,8 @@ def print_access_review(review: JsonObject) -> None:
             f"Warning: the audit log has a gap from {format_time(gap['since'])} to {format_time(gap['until'])} "
             f"({gap['cause']}). Key downloads, logins, tokens and requests of that period may be missing."
         )
+    if not review.get("key_search_complete", True):  # earlier servers don't compare keys
+        print_note("Warning: other certificates with a downloaded key may be missing. Repeat the review to continue.")
     if not review["history_complete"]:
         since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")

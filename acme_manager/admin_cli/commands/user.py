@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from http import HTTPStatus
 from typing import Any
 
@@ -128,8 +129,13 @@ def _find_user(session: Session, name: str) -> JsonObject:
             return user
     raise CliError(
         f"there is no invited user '{name}'",
-        "Run 'acme-manager user list'. For SSO users and the keys in config.yml, use 'acme-manager user offboard'.",
+        "Run 'acme-manager user list'. For SSO users and the keys in config.yml, use 'acme-manager user offboard'. "
+        f"To review a removed user, run: {_format_review_command(name)}",
     )
+
+
+def _format_review_command(name: str) -> str:
+    return f"acme-manager user offboard {shlex.quote(name)} --key-holder --dry-run"
 
 
 def _print_invitation(session: Session, invitation: JsonObject) -> None:
@@ -221,6 +227,8 @@ def _print_result(name: str, result: JsonObject, *, is_invited: bool) -> None:
         print_line(
             "To replace a key that could have been downloaded, run: acme-manager certificate replace-key CERTIFICATE"
         )
+        if is_invited:
+            print_line(f"To list these keys again, run: {_format_review_command(name)}")
 
 
 @group.command("list", examples="acme-manager user list")

@@ -109,6 +109,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
       person may have their API keys or links, which stay valid after an offboarding.
     - `unused_invitations`: the users who have a valid link from the person. An offboarding ends these links.
     - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
+    - `key_search_complete`: false if other certificates with a downloaded key may be missing. Repeat the request.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
     - `history_since`: the time of the oldest audit entry that was searched.
     - `history_gaps`: the periods whose key downloads, logins, tokens and requests may be missing, newest first.
@@ -125,6 +126,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     related_users: list[str]
     unused_invitations: list[str]
     changed_settings: list[ChangedSetting]
+    key_search_complete: bool
     history_complete: bool
     history_since: str | None
     history_gaps: list[AuditGap]
@@ -320,6 +322,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         changed_settings=[
             ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
         ],
+        key_search_complete=review.is_key_search_complete,
         history_complete=review.history.is_complete,
         history_since=format_unix_milliseconds(searched_back_to) if searched_back_to else None,
         history_gaps=review.history.gaps,

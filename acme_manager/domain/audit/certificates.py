@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.actions import (
@@ -16,7 +18,8 @@ from acme_manager.domain.audit.actions import (
 )
 from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord, with_typed_fields
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, extract_leaf_public_key
 from acme_manager.domain.refs import ObjectKind, Ref, resolve_uid
 
 # In these entries, a serial number means that this version was issued, revoked or destroyed.
@@ -34,6 +37,14 @@ def build_fingerprint_fields(stored: StoredCertificate) -> dict[str, str]:
         return compute_leaf_fingerprints(x509.load_pem_x509_certificate(stored.cert.encode()))
     except ValueError:
         return {}
+
+
+def build_key_download_fields(stored: StoredCertificate) -> dict[str, str]:
+    """Return the fingerprints and `key_sha256`, as far as the stored certificate can be parsed."""
+    fields = build_fingerprint_fields(stored)
+    with suppress(ValueError, UnsupportedAlgorithm):
+        fields["key_sha256"] = hash_public_key(extract_leaf_public_key(stored.cert))
+    return fields
 
 
 def build_default_certificate_fields(action: str, certificate: Certificate) -> dict[str, str]:

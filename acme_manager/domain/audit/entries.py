@@ -118,6 +118,7 @@ class AuditRecord:
     order_id: str = _typed_field()  # of an ACME client's order
     reason: str = _typed_field()  # of an issuance or revocation
     returned_key_serial: str = _typed_field()  # of the new version, if the response contained its private key
+    key_sha256: str = _typed_field()  # of the public key, if the response contained the private key; from format 29
     approval_issuer: str = _typed_field()
     shared_name: str = _typed_field()
     shared_with: str = _typed_field()  # the ID of the other certificate with `shared_name`

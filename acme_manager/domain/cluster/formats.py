@@ -99,6 +99,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 28 | the storage identity counts and announces restores; older leaders would drop both fields |
 | 29 | the notification history has each alert's `rank`, `cause` and `outages`; older leaders would drop the fields |
 | 29 | the size class for the web UI's layout is stored; older leaders would not persist the entry |
+| 29 | audit entries of key downloads have `key_sha256`; older leaders would drop the field |
 | 29 | invited users; older nodes would refuse their API keys, and would not remove a user who is offboarded |
 | 29 | silences have `includes_consequences`; older leaders would drop the field |
 """
@@ -172,6 +173,7 @@ CALLERS_PER_PROGRAM = 28
 INSTALLATION_SIZE = 29
 ALERT_LEVELS = 29
 USERS = 29
+AUDIT_KEY_HASHES = 29
 NEWEST = 29
 
 RECORD_OWNER = ".acme-manager"

@@ -9,7 +9,7 @@ import attrs
 import trio
 
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.audit.actions import GAP_ACTION, RESTORE_ACTION
+from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION, RESTORE_ACTION
 from acme_manager.domain.audit.entries import (
     AuditGap,
     AuditRecord,
@@ -18,7 +18,7 @@ from acme_manager.domain.audit.entries import (
     with_typed_fields,
 )
 from acme_manager.domain.audit.search import AuditSearchCriteria
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.services.audit.log import AuditLog
 
 _SEARCH_TIMEOUT_SECONDS = 10.0
@@ -31,24 +31,18 @@ _SETTING_KINDS = {
     "team": "Team",
 }
 _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
+_DOWNLOAD_ACTIONS = frozenset({"key.download", KEY_READ_ACTION})
 
 
-@attrs.define(kw_only=True, eq=False)
-class KeyDownloads:
-    """The certificates whose private keys a person has downloaded.
+@attrs.frozen(kw_only=True)
+class KeyDownload:
+    """A response that has contained a private key. Before format 29 `key_hash` is empty, and before 28 also `uid`."""
 
-    The UID covers all versions, because a renewal can reuse the key, and a replaced version stays valid. The
-    fingerprint finds the downloaded version under another UID, for example after an import.
-    """
-
-    uids: set[str] = attrs.field(factory=set)
-    fingerprints: set[str] = attrs.field(factory=set)
-    owners: set[str] = attrs.field(factory=set)  # at the download, and after each later transfer
-    ids_without_uid: set[str] = attrs.field(factory=set)  # from the entries of earlier releases
-
-    def includes(self, certificate: Certificate) -> bool:
-        """Return True if a download has the certificate's UID or fingerprint."""
-        return certificate.leaf_sha256 in self.fingerprints or (bool(self.uids) and certificate.ref.uid in self.uids)
+    key_hash: str
+    certificate_key: str
+    uid: str
+    fingerprint: str
+    owners: tuple[str, ...]  # at the download, and after each later transfer
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -70,13 +64,14 @@ class AccessHistory:
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
     imported_by_person: set[str] = attrs.field(factory=set)
-    downloads: KeyDownloads = attrs.field(factory=KeyDownloads)
     changed_settings: set[tuple[str, str]] = attrs.field(factory=set)  # kind and name; saved by the person
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
     _deleted_settings: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _keys_after_transfers: dict[str, set[str]] = attrs.field(factory=dict, init=False)
     _later_owners_by_uid: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
     _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
+    _downloads_of_person: set[KeyDownload] = attrs.field(factory=set, init=False)
+    _downloads_by_token: dict[str, set[KeyDownload]] = attrs.field(factory=dict, init=False)
 
     def add_entry(self, entry: AuditRecord) -> None:
         """Take note of the next older entry. A request that has failed on the server may still have had its effect."""
@@ -92,6 +87,9 @@ class AccessHistory:
         if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
             current_keys = self._keys_after_transfers.get(entry.object, {entry.object})
             self._requested_by_token[entry.actor.removeprefix("token ")].update(current_keys)
+        if _is_key_download(entry) and entry.actor.startswith("token "):
+            downloads = self._downloads_by_token.setdefault(entry.actor.removeprefix("token "), set())
+            downloads.add(self._parse_download(entry))
         setting = _identify_setting(entry, "delete") or _identify_setting(entry, "remove")
         if setting is not None and entry.status < 400:
             self._deleted_settings.add(setting)
@@ -121,25 +119,34 @@ class AccessHistory:
             self.requested_by_person.add(entry.object)
         elif entry.action == "certificate.import":
             self.imported_by_person.add(entry.object)
-        elif entry.action == "key.download":
-            self._add_download(entry)
+        if _is_key_download(entry):
+            self._downloads_of_person.add(self._parse_download(entry))
         setting = _identify_setting(entry, "change")
         if setting is not None and setting not in self._deleted_settings:
             self.changed_settings.add(setting)
 
-    def _add_download(self, entry: AuditRecord) -> None:
-        if entry.sha256:
-            self.downloads.fingerprints.add(entry.sha256)
-        if not entry.object_uid:
-            self.downloads.ids_without_uid.add(entry.object)
-            return
-        self.downloads.uids.add(entry.object_uid)
-        self.downloads.owners.add(CertificateId.from_key(entry.object).owner)
-        self.downloads.owners.update(self._later_owners_by_uid.get(entry.object_uid, ()))
+    def _parse_download(self, entry: AuditRecord) -> KeyDownload:
+        later_owners = self._later_owners_by_uid.get(entry.object_uid, ()) if entry.object_uid else ()
+        return KeyDownload(
+            key_hash=entry.key_sha256,
+            certificate_key=entry.object,
+            uid=entry.object_uid,
+            fingerprint=entry.sha256,
+            owners=(entry.object.partition("/")[0], *later_owners),
+        )
+
+    def list_downloads(self, token_ids: Iterable[str]) -> set[KeyDownload]:
+        """Return the downloads of the person and of these tokens, whatever the tokens may read today."""
+        return self._downloads_of_person.union(*(self._downloads_by_token.get(token_id, ()) for token_id in token_ids))
 
     def list_requested_by_tokens(self, token_ids: Iterable[str]) -> set[str]:
         """Return the keys of the certificates that these tokens have requested or edited."""
         return {key for token_id in token_ids for key in self._requested_by_token.get(token_id, ())}
+
+
+def _is_key_download(entry: AuditRecord) -> bool:
+    """Return True if a response has contained the key of a certificate that the entry names."""
+    return (entry.action in _DOWNLOAD_ACTIONS or entry.has_returned_key) and "/" in entry.object
 
 
 def _identify_setting(entry: AuditRecord, verb: str) -> tuple[str, str] | None:

@@ -21,12 +21,14 @@ from acme_manager.domain.relations import Relation
 from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
 from acme_manager.services.access.access_history import AccessHistory, read_access_history
+from acme_manager.services.access.downloaded_keys import DownloadedKeys
 from acme_manager.services.access.install_commands import InstallCommands, OpenInstallCommand
 from acme_manager.services.access.users import User, UserDirectory
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
+from acme_manager.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -100,7 +102,7 @@ class ObtainedCredentials:
 class AccessReview:
     """The credentials of a person, token or team, and the certificates whose private keys they may have.
 
-    - `downloadable_keys`: certificates with a server-generated key that they could have downloaded.
+    - `downloadable_keys`: certificates with a key that they have downloaded, or could have downloaded.
     - `own_keys`: certificates that they have requested with a key of their own.
     - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
@@ -116,6 +118,7 @@ class AccessReview:
     pending_csrs: Sequence[Certificate]
     deleted_certificates: Sequence[Certificate]
     history: AccessHistory
+    is_key_search_complete: bool
     unattributed_tokens: Sequence[Token] = ()
     user: User | None = None
     related_users: Sequence[User] = ()
@@ -139,6 +142,7 @@ class AccessReviewer:
     acme_clients: AcmeClientQueries
     install_commands: InstallCommands
     unrevoked: UnrevokedCertificates
+    shared_keys: SharedKeyFinder
     csrs: PendingCsrStore
     users: UserDirectory
     has_valid_key_or_link: Callable[[User], bool]
@@ -169,9 +173,7 @@ class AccessReviewer:
         origins += filter(None, (account.origin for account in credentials.accounts))
         owners = {*history.login_owners, *(origin.team for origin in origins)} - {""}
         filters = [CertificateAccessFilter(owner) for owner in owners]
-        filters += _select_by_keys(
-            history.installable_certificates | history.imported_by_person | history.downloads.ids_without_uid
-        )
+        filters += _select_by_keys(history.installable_certificates | history.imported_by_person)
         review = await self._build_review(credentials, history, token_ids | history.obtained_token_ids, filters)
         may_be_administrator = person.has_api_key or "" in history.login_owners
         unattributed = [
@@ -225,7 +227,9 @@ class AccessReviewer:
             [command for command in commands if command.certificate.owner == owner],
         )
         everything = [CertificateAccessFilter(owner)]
-        review = await self._find_keys(credentials, history, server_keys=everything, own_keys=everything)
+        token_ids = {token.id for token in tokens}
+        token_ids.update(token_id for token_id, token_owner in history.owner_by_token.items() if token_owner == owner)
+        review = await self._find_keys(credentials, history, token_ids, server_keys=everything, own_keys=everything)
         has_keys = review.downloadable_keys or review.own_keys or review.pending_csrs or review.deleted_certificates
         if not tokens and not has_keys and self.deps.state.teams.get(owner) is None:
             raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
@@ -291,6 +295,7 @@ class AccessReviewer:
         return await self._find_keys(
             credentials,
             history,
+            token_ids,
             server_keys=chain(filters, token_filters, _select_by_keys(requested_by_tokens)),
             own_keys=_select_by_keys(requested_keys),
         )
@@ -309,6 +314,7 @@ class AccessReviewer:
         self,
         credentials: ObtainedCredentials,
         history: AccessHistory,
+        token_ids: Collection[str],
         *,
         server_keys: Iterable[CertificateAccessFilter],
         own_keys: Iterable[CertificateAccessFilter],
@@ -318,11 +324,10 @@ class AccessReviewer:
         await with_server_key.add_filters(server_keys)
         with_csr = _CertificateSelection(history.former_keys)
         await with_csr.add_filters(own_keys)
+        downloaded = DownloadedKeys()
 
         def has_downloadable_key(certificate: Certificate) -> bool:
-            return history.downloads.includes(certificate) or (
-                not certificate.csr and with_server_key.includes(certificate)
-            )
+            return downloaded.includes(certificate) or (not certificate.csr and with_server_key.includes(certificate))
 
         def has_own_key(certificate: Certificate) -> bool:
             return bool(certificate.csr) and with_csr.includes(certificate)
@@ -330,6 +335,8 @@ class AccessReviewer:
         def is_selected(certificate: Certificate) -> bool:
             return has_downloadable_key(certificate) or has_own_key(certificate)
 
+        await downloaded.search(self.shared_keys, history.list_downloads(token_ids), has_downloadable_key)
+        await with_server_key.add_filters(_select_by_keys(downloaded.ids_without_uid))
         downloadable = []
         requested_with_csr = []
         async for certificate in self.deps.state.certificates.iter_records_cooperatively():
@@ -337,7 +344,7 @@ class AccessReviewer:
                 downloadable.append(certificate)
             if has_own_key(certificate):
                 requested_with_csr.append(certificate)
-        owners = with_server_key.list_owners() | with_csr.list_owners() | history.downloads.owners
+        owners = with_server_key.list_owners() | with_csr.list_owners() | downloaded.owners
         pending_csrs = [
             pending.certificate
             for owner in sorted(with_csr.list_owners())
@@ -351,6 +358,7 @@ class AccessReviewer:
             pending_csrs=pending_csrs,
             deleted_certificates=await self._find_deleted(owners, is_selected, history),
             history=history,
+            is_key_search_complete=downloaded.is_complete,
         )
 
     async def _find_deleted(

@@ -33,6 +33,7 @@ from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
+from acme_manager.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.identities import Identities
 
@@ -69,6 +70,7 @@ def build_access_services(
     activity: ActivityServices,
     acme_clients: AcmeClientAdministration,
     unrevoked: UnrevokedCertificates,
+    shared_keys: SharedKeyFinder,
     analyze_revocations: RevocationAnalyzer,
 ) -> AccessServices:
     """Build the access services and register their background tasks."""
@@ -118,6 +120,7 @@ def build_access_services(
         acme_clients=acme_clients,
         install_commands=install_commands,
         unrevoked=unrevoked,
+        shared_keys=shared_keys,
         fetches=activity.fetches,
         analyze_revocations=analyze_revocations,
         csrs=csrs,

@@ -15,7 +15,11 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, REVOKE_ACTION
-from acme_manager.domain.audit.certificates import build_fingerprint_fields, build_version_fields
+from acme_manager.domain.audit.certificates import (
+    build_fingerprint_fields,
+    build_key_download_fields,
+    build_version_fields,
+)
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.entries import (
     ACME_ACCOUNT_ACTOR_PREFIX,
@@ -155,7 +159,7 @@ class CertificateAudit:
         entry_id = derive_key_read_id(certificate.key, certificate.serial, origin.actor)
         if not count_every_read and self._key_reads.get(entry_id):
             return
-        entry = _add_fingerprints(self._build_entry(KEY_READ_ACTION, certificate, origin), stored)
+        entry = self._build_entry(KEY_READ_ACTION, certificate, origin, **build_key_download_fields(stored))
         if count_every_read:
             self.log.record_entry(attrs.evolve(entry, id=generate_entry_id(), status=HTTPStatus.OK.value))
         else:
@@ -175,16 +179,18 @@ class CertificateAudit:
             certificate = replace(stored.certificate, serial=parse_leaf_certificate(stored.cert).serial)
         except (ValueError, InvalidRequest):
             return self._build_entry(action, stored.certificate, origin, reason)
-        return _add_fingerprints(self._build_entry(action, certificate, origin, reason), stored)
+        return self._build_entry(action, certificate, origin, reason, **build_fingerprint_fields(stored))
 
-    def _build_entry(self, action: str, certificate: Certificate, origin: AuditOrigin, reason: str = "") -> AuditRecord:
+    def _build_entry(
+        self, action: str, certificate: Certificate, origin: AuditOrigin, reason: str = "", **hashes: str
+    ) -> AuditRecord:
         # Releases without the field `serial` keep only the detail.
         detail_fields = {
             origin.cause or "serial": certificate.serial,
             "issuer": certificate.actual_issuer,
             "reason": reason,
         }
-        fields: dict[str, Any] = build_version_fields(certificate) | origin.to_entry_fields()
+        fields: dict[str, Any] = build_version_fields(certificate) | origin.to_entry_fields() | hashes
         return self.log.build_entry(
             id=derive_entry_id(action, *_identify_version(certificate)),
             action=action,
@@ -193,11 +199,6 @@ class CertificateAudit:
             detail=describe_field_changes(None, detail_fields),
             **fields,
         )
-
-
-def _add_fingerprints(entry: AuditRecord, stored: StoredCertificate) -> AuditRecord:
-    fields = build_fingerprint_fields(stored)
-    return attrs.evolve(entry, sha256=fields["sha256"], sha1=fields["sha1"]) if fields else entry
 
 
 def _identify_version(certificate: Certificate) -> tuple[str, ...]:

@@ -115,7 +115,12 @@ class AuditedChange:
         if key_read.serial != merged.serial or len(detail) > MAX_AUDIT_TEXT_CHARACTERS:
             return False
         serial = merged.serial if merged.object_kind else ""  # no typed fields before format 28
-        self._merged = attrs.evolve(merged, detail=merged.detail + KEY_RETURNED_SUFFIX, returned_key_serial=serial)
+        self._merged = attrs.evolve(
+            merged,
+            detail=merged.detail + KEY_RETURNED_SUFFIX,
+            returned_key_serial=serial,
+            key_sha256=key_read.key_sha256,
+        )
         return True
 
     async def store_result(self, status: int) -> None:
@@ -169,6 +174,7 @@ def _merge_entries(request: AuditRecord, certificate: AuditRecord) -> AuditRecor
         object_uid=certificate.object_uid,
         object_owner=certificate.object_owner,
         returned_key_serial=certificate.returned_key_serial,
+        key_sha256=certificate.key_sha256,
         reason=certificate.reason,
         serial=certificate.serial,
         names=certificate.names,

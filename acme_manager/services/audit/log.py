@@ -183,6 +183,8 @@ class AuditLog:
                 fields |= describe_subject(
                     action, subject, is_refused=fields.get("status", 0) >= HTTPStatus.BAD_REQUEST
                 )
+        if self._ring.get_data_format() < formats.AUDIT_KEY_HASHES:
+            fields.pop("key_sha256", None)
         if self._ring.get_data_format() < formats.AUDIT_SUBJECTS:
             fields = {name: value for name, value in fields.items() if name not in TYPED_FIELDS}
         return AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, action=action, **fields)

@@ -90,6 +90,7 @@ class CertificateMoves:
             )
         if moved.key == current.key:
             raise InvalidRequest(f"the certificate already has the ID {moved.key}: choose another name or owner")
+        _reject_server_certificate(current, moved)
         if current.csr or current.acme_account:
             raise InvalidRequest(
                 f"the certificate {current.key} can't be renamed, because an agent, an ACME client or a script has its "
@@ -136,11 +137,10 @@ class CertificateMoves:
             await self._move_record(source.certificate.id, target.certificate.id, None)
 
     def _check_movable(self, current: Certificate, moved: Certificate) -> None:
+        _reject_server_certificate(current, moved)
         if moved.owner != current.owner:
             self._check_no_client_blocks_transfer(current, moved.owner)
         self.restore_reviews.reject_held_names(None, current, current)
-        if is_server_certificate(current) or is_server_certificate(moved):
-            raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred or renamed")
         revoked = self.issuing.open_orders.revocations.versions.revoked
         if revoked.get_key_status(derive_key_identifier(current), current) is KeyStatus.COMPROMISED:
             raise InvalidRequest(
@@ -273,6 +273,11 @@ class CertificateMoves:
 def _check_version(current: Certificate, versions: Container[str] | None) -> None:
     if versions is not None and current.version not in versions:
         raise EditConflict(current.version)
+
+
+def _reject_server_certificate(current: Certificate, moved: Certificate) -> None:
+    if is_server_certificate(current) or is_server_certificate(moved):
+        raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred or renamed")
 
 
 def _check_is_same_certificate(current: Certificate, existing: Certificate) -> None:

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import attrs
 import trio
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr, parse_csr
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.object_ids import shorten_id
 from acme_manager.services.certificate_store.archive import CertificateArchive, compute_id_digest
-from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
+from acme_manager.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
@@ -37,10 +33,9 @@ class SideEffectFinder:
 
     deps: NodeDeps
     is_key_pinned: Callable[[Certificate], bool]
-    versions: CertificateVersionStore
+    shared_keys: SharedKeyFinder
     archive: CertificateArchive
     unrevoked: UnrevokedCertificates
-    _key_hash_by_fingerprint: dict[str, bytes] = attrs.field(factory=dict, init=False)  # empty if unreadable
 
     async def describe_key_replacement(self, certificates: Iterable[Certificate]) -> list[str]:
         """Return a warning if any of the certificates that get a new key has a pinned key."""
@@ -100,47 +95,35 @@ class SideEffectFinder:
     ) -> Mapping[str, Sequence[str]]:
         """Return the IDs of the unselected certificates with the key of a selected certificate, by the selected ID.
 
-        The server generates no key twice, so at least one of two such certificates was requested with a CSR.
+        The server generates no key twice, so at least one of two such certificates was requested with a CSR or
+        imported, or both reuse the key of an earlier import.
         """
         certificates = self.deps.state.certificates
         selected_ids = {certificate.key async for certificate in CooperativeIterator(selected)}
         key_types = {certificate.encryption for certificate in selected}
-        has_csr = any(certificate.csr for certificate in selected)
+        has_supplied_key = any(certificate.csr or certificate.imported for certificate in selected)
+        reuses_key = any(certificate.reuse_key for certificate in selected)
         others = [
             other
             async for other in certificates.iter_records_cooperatively()
             if other.encryption in key_types
-            and (has_csr or other.csr)
+            and (has_supplied_key or other.csr or other.imported or (reuses_key and other.reuse_key))
             and other.key not in selected_ids
             and access.covers(other)
         ]
         if not others:
             return {}
-        if len(self._key_hash_by_fingerprint) > 2 * len(certificates):  # most entries are outdated
-            self._key_hash_by_fingerprint = {}
-        hashes = self._key_hash_by_fingerprint
-
-        async def load_hash(certificate: Certificate) -> None:
-            hashes[certificate.fingerprint] = await self._read_key_hash(certificate)
-
-        unknown = [certificate for certificate in (*selected, *others) if certificate.fingerprint not in hashes]
-        await map_concurrently(load_hash, unknown, max_concurrency=_MAX_CONCURRENT_READS)
-        ids_by_hash = defaultdict[bytes, list[str]](list)
-        async for other in CooperativeIterator(others):
-            if hashes[other.fingerprint]:
-                ids_by_hash[hashes[other.fingerprint]].append(other.key)
-        return {certificate.key: ids_by_hash[hashes[certificate.fingerprint]] for certificate in selected}
-
-    async def _read_key_hash(self, certificate: Certificate) -> bytes:
-        await trio.lowlevel.checkpoint()
-        with suppress(InvalidRequest, ValueError, UnsupportedAlgorithm):  # another program has written the record
-            if certificate.csr:
-                return hashlib.sha256(encode_public_key_info(load_der_csr(parse_csr(certificate.csr).der))).digest()
-            for newest in await self.versions.read_newest(certificate.id):
-                if newest.stored is not None:
-                    leaf = x509.load_pem_x509_certificate(newest.stored.cert.encode())
-                    return hashlib.sha256(encode_public_key_info(leaf)).digest()
-        return b""
+        hash_key = self.shared_keys.hash_current_key
+        selected_hashes = await map_concurrently(hash_key, selected, max_concurrency=_MAX_CONCURRENT_READS)
+        other_hashes = await map_concurrently(hash_key, others, max_concurrency=_MAX_CONCURRENT_READS)
+        ids_by_hash = defaultdict[str, list[str]](list)
+        async for other, key_hash in CooperativeIterator(zip(others, other_hashes, strict=True)):
+            if key_hash:
+                ids_by_hash[key_hash].append(other.key)
+        return {
+            certificate.key: ids_by_hash[key_hash]
+            for certificate, key_hash in zip(selected, selected_hashes, strict=True)
+        }
 
 
 def _list_related(group: Sequence[Certificate], related_by_id: Mapping[str, Sequence[str]]) -> str:
@@ -162,6 +145,6 @@ def _describe_sharing(group: Sequence[Certificate], sharing: Mapping[str, Sequen
     listing = _list_related(group, sharing)
     if listing:
         yield (
-            f"Other certificates have the same key: {listing}. After a revocation for keyCompromise, these need a new "
-            "key too, and a CA such as Let's Encrypt also revokes them."
+            f"Other certificates have the same key: {listing}. The key stays in use until these get a new key too. "
+            "After a revocation for keyCompromise, a CA such as Let's Encrypt also revokes them."
         )

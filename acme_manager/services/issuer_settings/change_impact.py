@@ -198,7 +198,7 @@ class SettingsImpactAnalyzer:
 
     async def _describe_earlier_versions(self, issuer: str) -> list[str]:
         """Return warnings about an issuer's valid versions of certificates that now have another issuer."""
-        versions = self._impact.side_effects.versions
+        versions = self._impact.side_effects.shared_keys.versions
         candidates = [  # only storage has the issuers of earlier versions
             certificate
             async for certificate in self._deps.state.certificates.iter_records_cooperatively()

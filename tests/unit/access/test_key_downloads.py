@@ -10,12 +10,16 @@ import pytest
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.access_history import AccessHistory
+from acme_manager.services.access.access_history import AccessHistory, read_access_history
+from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.certificates.actions import SERVER_CALLER
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.api.audit.helpers import entries, open_audited
 from tests.unit.api.world import ADMIN
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.access.helpers import configure_common
 from tests.unit.web.browser import administrator
@@ -126,11 +130,94 @@ async def test_review_follows_a_download_through_new_versions_and_ids(next_key):
         assert await list_keys_of_ben(api) == ([], ["news/test/example.com"])
 
 
+async def import_shared_key(api, owner, name):
+    await Buyer(api, api.token(username=owner)).upload(
+        sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY, name=name, accept_warnings=True
+    )
+
+
+async def test_review_and_key_replacement_name_other_certificates_with_the_key():
+    async with open_site() as (api, _):
+        await import_shared_key(api, "alice", "old")
+        await api.client.post(KEY, json={"name": "old"}, headers=BEN)
+        await import_shared_key(api, "news", "new")
+        impact = await administer(api, "POST", "/impact", {"action": "replace", "certificates": ["alice/old"]})
+        assert "same key: news/new" in str(impact)
+        await administer(api, "DELETE", "/certificate/old?owner=alice")
+        assert await list_keys_of_ben(api) == (["news/new"], ["alice/old"])
+        await administer(api, "DELETE", "/certificate/new?owner=news")
+        assert await list_keys_of_ben(api) == ([], ["alice/old", "news/new"])
+        request = {"name": "csr", "issuer": "test", "domain": "shop.example.com", "san": "www.example.com"}
+        await administer(api, "POST", "/certificate?owner=alice", request | {"csr": OWN_CSR})
+        assert await list_keys_of_ben(api) == (["alice/csr"], ["alice/old", "news/new"])
+
+
+async def test_imported_certificate_is_listed_while_its_earlier_version_is_valid():
+    async with open_site() as (api, _):
+        await import_shared_key(api, "alice", "shop")
+        await api.client.post(KEY, json={"name": "shop"}, headers=BEN)
+        await Buyer(api, api.token()).buy(accept_warnings=True)
+        assert await list_keys_of_ben(api) == (["alice/shop"], [])
+
+
+@pytest.mark.parametrize("is_old_format", [False, True])
+async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_key(monkeypatch, is_old_format):
+    async with open_site() as (api, stored):
+        with monkeypatch.context() as patch:
+            if is_old_format:
+                patch.setattr(api.world.cluster, "get_data_format", lambda: formats.AUDIT_KEY_HASHES - 1)
+            await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+        edit = CERTIFICATE | {"san": "www.example.com", "revoke": True}
+        await administer(api, "PUT", "/certificate?owner=alice", edit)
+        assert await list_keys_of_ben(api) == ([stored.certificate.key] if is_old_format else [], [])
+
+
+async def test_review_that_cannot_compare_keys_warns_and_lists_the_downloaded_certificate(monkeypatch):
+    async def fail(*_):
+        raise StorageUnavailable("storage is down")
+
+    async with open_site() as (api, stored):
+        await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
+        monkeypatch.setattr(CertificateVersionStore, "read_newest", fail)
+        review = await administer(api, "GET", "/access-review?api_key=Ben")
+        assert (review["downloadable_keys"]["ids"], review["key_search_complete"]) == ([stored.certificate.key], False)
+        page = await (await administrator(api)).get("user-offboard?api_key=Ben")
+        assert "Not all keys were compared" in page.text
+
+
+@pytest.mark.parametrize("way", ["download", "read", "renewal"])
+async def test_key_that_a_token_has_obtained_stays_listed_after_the_token_is_narrowed(way):
+    async with open_site() as (api, stored):
+        settings = {"username": "alice", "scope": ["read", "update"]}
+        token = await (await api.client.post("/api/v1/token", json=settings, headers=BEN)).get_json()
+        headers = {"Authorization": f"Bearer {token['token']}"}
+        if way == "read":
+            response = await api.client.get("/api/v1/certificate/test/example.com", headers=headers)
+        else:
+            path = KEY if way == "download" else "/api/v1/certificate/renew"
+            response = await api.client.post(path, json=CERTIFICATE, headers=headers)
+        assert "PRIVATE KEY" in await response.get_data(as_text=True)
+        await administer(api, "PUT", "/token", settings | {"id": token["id"], "scope": ["create"], "keep_secret": True})
+        assert await list_keys_of_ben(api) == ([stored.certificate.key], [])
+        history = await read_access_history(api.services.audit)
+        assert all(download.key_hash for download in history.list_downloads([token["id"]]))
+
+
+async def test_refused_rename_names_the_own_certificate():
+    async with open_site() as (api, _):
+        await api.world.certificates.request(
+            SERVER_CALLER, certificate_params(name="api.tls", csr=csr_for("example.com"))
+        )
+        rename = {"id": f"{SERVER_OWNER}/api.tls", "new_id": f"{SERVER_OWNER}/other"}
+        response = await api.client.post("/api/v1/certificate/rename", json=rename, headers=ADMIN)
+        assert "the server's own TLS certificate" in (await response.get_json())["detail"]
+
+
 async def test_download_that_an_earlier_release_has_logged_is_found_by_id(monkeypatch):
     add_entry = AccessHistory.add_entry
 
     def add_old_entry(history, entry):
-        add_entry(history, attrs.evolve(entry, object_kind="", object_uid="", sha256=""))
+        add_entry(history, attrs.evolve(entry, object_kind="", object_uid="", sha256="", key_sha256=""))
 
     monkeypatch.setattr(AccessHistory, "add_entry", add_old_entry)
     async with open_site() as (api, stored):

@@ -277,6 +277,7 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
         page = await browser.get("user-offboard?user=ann")
         assert ("db1" in page.text, "www.example.com" in page.text) == (True, True)
         page = await browser.submit(page.form("user-offboard"), typed="ann", in_use="hand_over")
+        assert f"Token ID: {site.tokens[0].id}" in page.id("new-secrets").text
         [new_bearer] = re.findall(r"[A-Za-z0-9+/]{100,}=*", page.text)
         bearers = (site.tokens[0].bearer, new_bearer, site.hosts[0].bearer)
         assert [await can_download(site, bearer) for bearer in bearers] == [False, True, True]

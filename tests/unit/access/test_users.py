@@ -450,4 +450,6 @@ async def test_command_line(tmp_path, monkeypatch):
         await run("user remove anna --dry-run")
         assert "anna" in await run("user list --current --json")
         await run("user remove anna --yes")
+        repeated = await run_cli("user", "remove", "anna", "--dry-run", environ=admin)
+        assert "user offboard anna --key-holder --dry-run" in repeated.stderr
         await run("whoami", anna, fails=True)

@@ -87,6 +87,14 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             )
 
 
+async def test_spaces_around_a_password_are_removed_with_a_warning(tmp_path):
+    async with open_cli() as cli:
+        line = f"certificate download {DOMAIN} -o shop.pfx --password-file - --yes"
+        assert "whitespace" not in await cli.text(line, SHOP, stdin="horse\r\n")
+        assert "whitespace" in await cli.text(line, SHOP, stdin="horse \n")
+        assert pkcs12.load_pkcs12((tmp_path / "shop.pfx").read_bytes(), b"horse").key is not None
+
+
 async def test_administrator_downloads_keys(tmp_path, monkeypatch):
     async with open_cli() as cli, audited(cli.scene):
         download = f"certificate download {DOMAIN}"

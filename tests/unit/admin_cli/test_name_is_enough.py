@@ -139,6 +139,9 @@ async def test_removal_of_a_user_uses_plain_names():
         async with audited(site.api):
             await run_cli("certificate", "download", DOMAIN, "--part", "key", environ=environ)
             output = await site.run("user remove anna --yes")
+            review_command = "user offboard anna --key-holder --dry-run"
+            assert review_command in output
+            assert DOMAIN in await site.run(review_command)
         assert "Removed anna.\n" in output
         assert DOMAIN in output
         assert "default/" not in output
