@@ -131,6 +131,8 @@ class UserDirectory:
     def __init__(self, deps: NodeDeps) -> None:
         self.collection = deps.collections.open(USERS)
         self._reviews = deps.collections.open(RESTORE_REVIEWS)
+        self._users_by_actor: dict[str, User] = {}
+        self._indexed_change_count = 0
 
     def list_users(self) -> list[User]:
         """Return all users, sorted by name. Raises StillStarting."""
@@ -139,7 +141,11 @@ class UserDirectory:
 
     def find_actor(self, actor_name: str) -> User | None:
         """Return the user whom the audit log shows with this name."""
-        return next((user for user in self.collection.table.records() if user.person.has_actor_name(actor_name)), None)
+        table = self.collection.table
+        if table.change_count != self._indexed_change_count:
+            self._users_by_actor = {user.person.actor_name.casefold(): user for user in reversed(table.records())}
+            self._indexed_change_count = table.change_count
+        return self._users_by_actor.get(actor_name.casefold())
 
     def list_with_inviters(self, actor_name: str) -> tuple[str, ...]:
         """Return an identity, followed by everyone who may control it by having used an invitation link."""
