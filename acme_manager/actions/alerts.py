@@ -26,6 +26,7 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.problems.problem import FixStep
 from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.certificate_alerts import get_certificate_group
@@ -196,6 +197,16 @@ async def explain_first_outage(viewer: Viewer, visible: VisibleAlerts) -> FirstP
     if outage is None:
         return None
     return FirstPredictedOutage(visible.forecast, outage, await find_outage_cause(viewer, visible, outage))
+
+
+def describe_failing_sites(outage: FirstPredictedOutage) -> str:
+    """Return the sites that get a wrong certificate from an outage's host; empty if the agent names no site."""
+    if outage.certificate is None or not outage.begun or not outage.host:
+        return ""
+    for host, installed in current_services().activity.reports.hosts_with_certificate(outage.certificate):
+        if host.report.host == outage.host and installed.served is not None:
+            return format_truncated_name_list(dict.fromkeys(installed.served.failing_sites))
+    return ""
 
 
 async def find_outage_cause(viewer: Viewer, visible: VisibleAlerts, outage: PredictedOutage) -> Alert:

@@ -38,9 +38,8 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
 _GRANT_ADVICE = (
-    "Compare the entry with `acme-manager-client list`, which shows the certificates that this host can read. To "
-    "grant access, run `acme-manager token update TOKEN_ID --install CERTIFICATE_ID`, with one --install for each "
-    "certificate that this host installs"
+    "To grant access, run the install command from `acme-manager host add CERTIFICATE` here, or, for a token that you "
+    "created, `acme-manager token update TOKEN_ID --install CERTIFICATE` with each certificate of this host"
 )
 
 

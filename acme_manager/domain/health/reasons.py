@@ -91,6 +91,7 @@ class RenewalObstacle(NamedTuple):
     works_until: float
     reason: HealthReason
     limits_validity: bool = False  # no certificate is valid beyond that time, as with the expiry of a CA
+    stops_only_downloads: bool = False  # a client's token expires, and the server still renews the certificate
 
 
 def list_certificate_reasons(
@@ -178,7 +179,9 @@ def iter_obstacle_reasons(
             expiry = min(expiry, obstacle.works_until)
         if expiry < NEVER:
             label = ""
-            if unix_now < obstacle.works_until <= expiry:
+            if obstacle.stops_only_downloads:
+                label = "Client token expires" if unix_now < obstacle.works_until else "Client token expired"
+            elif unix_now < obstacle.works_until <= expiry:
                 label = f"Renewal blocked from {datetime.fromtimestamp(obstacle.works_until, UTC):%-d %b}"
             yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC), label=label)
 

@@ -32,6 +32,7 @@ _WRONG_CERTIFICATE_ERROR = re.compile(
     r" (?:answers|serves (?:the|a self-signed|an unmanaged) certificate[^:]*?) for "
     r"([\w.*-]+)(?:: | with another | that )"
 )
+_REMOVED_NAME_SITE = re.compile(rf" for ([\w.*-]+), but {REMOVED_NAME_ERROR}")
 OTHER_WRONG_SITES_PREFIX = "; other sites with a wrong certificate: "
 _OTHER_WRONG_SITES = re.compile(rf"{OTHER_WRONG_SITES_PREFIX}([\w.*, -]+)")
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
@@ -83,6 +84,11 @@ class ServedCertificateProbe:
     def names_with_wrong_certificate(self) -> list[str]:
         """The sites for which the service presents another certificate. Agents report these names only in `why`."""
         return [] if self.ok else parse_names_with_wrong_certificate(self.why)
+
+    @property
+    def failing_sites(self) -> list[str]:
+        """The sites that get another certificate, or whose name was removed from this certificate."""
+        return [] if self.ok else [*self.names_with_wrong_certificate, *_REMOVED_NAME_SITE.findall(self.why)]
 
     @property
     def end(self) -> datetime | None:

@@ -110,7 +110,12 @@ class RenewalObstacleTracker:
         cycle = row.renewal_cycle if deadlines else None
         if cycle is not None:
             obstacles = [
-                RenewalObstacle(until, self._get_reason(key), is_ca_expiry(key, until))
+                RenewalObstacle(
+                    until,
+                    self._get_reason(key),
+                    limits_validity=is_ca_expiry(key, until),
+                    stops_only_downloads=key.startswith(TOKEN_ALERT_PREFIX),
+                )
                 for key, until in deadlines.items()
             ]
             yield from iter_obstacle_reasons(cycle, obstacles, now.timestamp())
@@ -126,7 +131,7 @@ class RenewalObstacleTracker:
 
     def describe_cause(self, key: str, reader: Reader) -> Alert:
         """Describe the problem behind an obstacle, in general words if the reader may not see the problem."""
-        problem = self._find_problem(key)
+        problem = self._find_problem(key, reader)
         if problem is not None and can_see(reader, problem.subject):
             return replace(describe_from_runbook([problem], reader), key=key)
         return describe_from_runbook(
@@ -160,7 +165,7 @@ class RenewalObstacleTracker:
             alert_key=cause.key,
         )
 
-    def _find_problem(self, key: str) -> Problem | None:
+    def _find_problem(self, key: str, reader: Reader) -> Problem | None:
         """Return the active or predicted problem behind an obstacle; None if the obstacle has just ended."""
         if key in self._problems:
             return self._problems[key]
@@ -172,4 +177,12 @@ class RenewalObstacleTracker:
         if token is None:
             return None
         subject = Subject(ref=Ref(kind=ObjectKind.TOKEN, name=token.id, owner=token.username))
-        return replace(_TOKEN_PROBLEM, subject=subject, severity=Severity.GOOD, fix=Fix("tokens"))
+        problem = replace(_TOKEN_PROBLEM, subject=subject, severity=Severity.GOOD, fix=Fix("tokens"))
+        expiry = self.state.token_index.get_final_expiry(token.username, token.id)
+        may_see_name = reader.sees_all or reader.team == token.username
+        if expiry is None or not may_see_name:
+            return problem
+        name = token.token_name or token.purpose or token.id
+        verb = "expires" if self.context.clock.now().timestamp() < expiry else "expired"
+        day = f"{datetime.fromtimestamp(expiry, UTC):%-d %b %Y}"
+        return replace(problem, title=f"The token '{name}', which has downloaded the certificate, {verb} on {day}")

@@ -109,9 +109,9 @@ class RenewalBlockers:
         return blockers
 
     def _expiring_tokens_used_for(self, certificate: Certificate) -> BlockerDeadlines:
-        """Return the tokens with which clients last downloaded a certificate, if they finally expire soon."""
+        """Return the tokens with which programs last downloaded a certificate, if they finally expire soon."""
         fetches = reversed(self.fetches.latest_fetches(certificate.id))
-        latest = {(fetch.address, fetch.program_name): fetch.by for fetch in fetches}
+        latest = {(fetch.address, fetch.program_name): fetch.by for fetch in fetches if not fetch.is_manual}
         expiries = {
             by: self._tokens.get_final_expiry(certificate.owner, by.removeprefix(TOKEN_ALERT_PREFIX))
             for by in latest.values()

@@ -31,6 +31,11 @@ def _has_reported_expiry(deployment: HostDeployment) -> bool:
     return deployment.is_expired and deployment.until is not None  # otherwise the expiry is an estimate
 
 
+def _has_wrong_site(deployment: HostDeployment) -> bool:
+    served = deployment.installed.served
+    return served is not None and bool(served.failing_sites)
+
+
 _WORDINGS_WORST_FIRST = (
     _Wording(attrgetter("revoked"), "serves", "serve", "a revoked certificate", "revoked certificates"),
     _Wording(attrgetter("untrusted"), "serves", "serve", "an untrusted certificate", "untrusted certificates"),
@@ -38,6 +43,7 @@ _WORDINGS_WORST_FIRST = (
     _Wording(_is_refused, "has not installed", "have not installed", "the certificate {title}", "certificates"),
     _Wording(_has_reported_expiry, "serves", "serve", "an expired certificate", "expired certificates"),
     _Wording(attrgetter("display_state.is_outdated"), "serves", "serve", "an old certificate", "old certificates"),
+    _Wording(_has_wrong_site, "serves", "serve", "a wrong certificate", "wrong certificates"),
     _Wording(lambda _: True, "does not serve", "do not serve", "the certificate {title}", "certificates"),
 )
 
@@ -46,7 +52,7 @@ def describe_deployment_problems(hosts: Sequence[HostStatus], count: int) -> tup
     """Return the title and the detail, without advice, for the first of `count` hosts with the same problems."""
     detail = _describe_affected_certificates(hosts[0].problem_deployments)
     probes = [deployment.installed.served for host in hosts for deployment in host.problem_deployments]
-    sites = dict.fromkeys(name for probe in probes if probe is not None for name in probe.names_with_wrong_certificate)
+    sites = dict.fromkeys(name for probe in probes if probe is not None for name in probe.failing_sites)
     if sites:
         effect = f"Clients of {format_truncated_name_list(sites)} get the wrong certificate."
         detail = effect if len(hosts[0].problem_deployments) == 1 else f"{effect} {detail}"

@@ -33,6 +33,7 @@ from acme_manager.services.impact.model import (
     DependentKind,
     Impact,
     ImpactAction,
+    PossibleDependent,
     VersionUsage,
     build_impact,
     build_missing_impact,
@@ -42,6 +43,8 @@ from acme_manager.services.impact.token_users import TokenUserFinder
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
+
+_IF_NAME_IS_USED = "The outage occurs only if clients get this certificate for a removed name."
 
 VersionFilter = Callable[[str], bool]  # selects versions of a certificate by their serial numbers
 
@@ -128,10 +131,14 @@ class ImpactAnalyzer:
         if not verdict.lost_names:
             effect = "Its peers may reject the new certificate."
         now = self.deps.clock.now()
-        return [
-            holder.to_dependent(effect, holder.get_earliest_expiry(now) if holder.is_manual_copy else now)
-            for holder in holders
-        ]
+        loses_only_names = verdict.lost_names and all(flaw.names for flaw in verdict.flaws)
+        dependents = []
+        for holder in holders:
+            dependent = holder.to_dependent(effect, holder.get_earliest_expiry(now) if holder.is_manual_copy else now)
+            if loses_only_names and holder.requested_name not in verdict.lost_names:
+                dependent = replace(PossibleDependent(**asdict(dependent)), effect=f"{effect} {_IF_NAME_IS_USED}")
+            dependents.append(dependent)
+        return dependents
 
     async def list_holders_of_names(self, certificate: Certificate, names: Collection[str]) -> list[Holder]:
         """Return the holders that may need any of these names: all but the endpoints for the other names."""

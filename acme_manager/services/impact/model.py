@@ -70,6 +70,10 @@ class Dependent(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.name} ({self.service})" if self.service else self.name
 
 
+class PossibleDependent(Dependent, frozen=True):
+    """A dependent whose outage depends on facts that the server lacks, such as the names that clients request."""
+
+
 class Impact(msgspec.Struct, frozen=True, kw_only=True):
     """What an action on one object affects, according to the last reports, orders and downloads.
 
@@ -174,10 +178,11 @@ def _summarize(
             sentences.append(f"{prefix}: {format_truncated_name_list(labels)}.")
     if outage_at is None:
         sentences.append("No lasting outage is expected.")
-    elif outage_at <= now:
-        sentences.append("First outage: immediately.")
     else:
-        sentences.append(f"First outage: {format_utc_time(outage_at)}.")
+        earliest = (dependent for dependent in dependents if dependent.outage_at == outage_at)
+        is_only_possible = all(isinstance(dependent, PossibleDependent) for dependent in earliest)
+        start = "immediately" if outage_at <= now else format_utc_time(outage_at)
+        sentences.append(f"{'Possible' if is_only_possible else 'First'} outage: {start}.")
     if missing_evidence:
         sentences.append(_MISSING_EVIDENCE_SUMMARY.format(missing_evidence))
     return " ".join(sentences)

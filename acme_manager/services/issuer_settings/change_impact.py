@@ -21,6 +21,7 @@ from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.versions.model import TRUST_FLAWS
 from acme_manager.errors import Unavailable
+from acme_manager.object_ids import shorten_id
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.effects import BLOCKING_SETTINGS
 from acme_manager.services.impact.losses import CertificateLoss
@@ -123,7 +124,7 @@ class SettingsImpactAnalyzer:
         affected = await self._impact.version_checker.preview_renewals(renewed, updated, TRUST_FLAWS)
         if not affected:
             return impact
-        warnings = [f"{reason}: {_format_keys(certificates)}." for reason, certificates in affected.items()]
+        warnings = [f"{reason}: {_format_labels(certificates)}." for reason, certificates in affected.items()]
         summary = impact.summary if risks else "No renewal is expected to fail."
         return replace(impact, summary=summary, warnings=[*warnings, *impact.warnings])
 
@@ -168,7 +169,8 @@ class SettingsImpactAnalyzer:
         new_names = set(issuer_names).difference(self._deps.context.settings.config.issuers)
         certificates_by_issuer = {name: await self._list_renewed_by(name) for name in sorted(new_names)}
         return {
-            name: f"'{name}' will renew the certificates of an earlier issuer with this name: {_format_keys(adopted)}. "
+            name: f"'{name}' will renew the certificates of an earlier issuer with this name: "
+            f"{_format_labels(adopted)}. "
             "The server can't test whether the CA and the role are the same. If not, clients may reject the renewals."
             for name, adopted in certificates_by_issuer.items()
             if adopted
@@ -220,7 +222,7 @@ class SettingsImpactAnalyzer:
         if affected:
             warnings.append(
                 "These certificates have valid earlier versions, which can't be revoked without the issuer: "
-                f"{_format_keys(affected)}."
+                f"{_format_labels(affected)}."
             )
         return warnings
 
@@ -267,13 +269,13 @@ class SettingsImpactAnalyzer:
             dependents += (holder.to_dependent(effect, holder.get_earliest_expiry(now)) for holder in holders)
         summary = "No renewal is affected."
         if risks:
-            keys = _format_keys([risk.certificate for risk in risks])
-            summary = f"Certificates that are {relation} '{name}': {keys}."
+            labels = _format_labels([risk.certificate for risk in risks])
+            summary = f"Certificates that are {relation} '{name}': {labels}."
         affected = [AffectedRecords(summary, counts_as_use=bool(risks), is_summary=True), *records]
         for effect, certificates in islice(certificates_by_effect.items(), _MAX_LISTED_REASONS):
-            affected.append(AffectedRecords(f"{_format_keys(certificates)}: {effect}", counts_as_use=True))
+            affected.append(AffectedRecords(f"{_format_labels(certificates)}: {effect}", counts_as_use=True))
         return self._impact.summarize(kind, name, dependents, records=affected)
 
 
-def _format_keys(certificates: Sequence[Certificate]) -> str:
-    return format_truncated_name_list((certificate.key for certificate in certificates), len(certificates))
+def _format_labels(certificates: Sequence[Certificate]) -> str:
+    return format_truncated_name_list((shorten_id(certificate.key) for certificate in certificates), len(certificates))

@@ -57,7 +57,10 @@ class RenewalComparison:
         if old.blocker is not None and not loses_issuer:
             return None
         lost_names = self._find_lost_names(old, new, certificate.owner)
-        if new.blocker is not None:
+        is_deletion = any(name not in self.after.config.dns_credentials for name in lost_names)
+        if is_deletion and new.blocker is not None and new.blocker.setting is BlockingSetting.DNS_CREDENTIALS:
+            reason = "no usable DNS credentials cover all names"  # one text, so that certificates are listed together
+        elif new.blocker is not None:
             reason = new.blocker.reason
         elif new.http_challenge not in {"", old.http_challenge}:
             reason = "the challenge changes, and the CA must then reach this server under each name"

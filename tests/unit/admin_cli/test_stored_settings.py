@@ -89,6 +89,16 @@ async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
         await cli.confirm(f"{update} --zone c.example")
 
 
+async def test_refused_deletion_of_dns_credentials_lists_certificates_together_by_name():
+    async with open_cli() as cli:
+        await given_stored_dns_credentials(cli.scene)
+        for name in ("a.stored.example", "b.stored.example"):
+            await cli.run(f"certificate request {name} --issuer test --owner default --dns-challenge stored")
+        output = await cli.text("dns delete stored --yes", expect=1)
+        assert "a.stored.example, b.stored.example: The renewal will fail, because no usable DNS credentials" in output
+        assert "default/" not in output
+
+
 async def test_dns_credentials_with_a_working_replacement_are_deleted_without_force():
     async with open_cli() as cli:
         services = cli.scene.services

@@ -26,6 +26,7 @@ from tests.unit.api.cluster.forecasts import (
 from tests.unit.api.world import Api
 from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import NOW, MovableClock
+from tests.unit.web.browser import administrator
 
 __all__ = ["api", "clock"]  # fixtures
 
@@ -194,17 +195,28 @@ async def test_host_offline_for_a_day_is_assumed_to_miss_renewal(api: Api, clock
 
 async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     end = format_go_time(NOW + 25 * DAY)
-    api.token(expires=end)
+    client = api.token(expires=end)
     (token,) = (candidate for _, candidate in api.world.state.tokens.items())
     assert "until" not in await forecast(api)
     certificate_id = issued(SHOP).id
+    api.services.activity.fetches.record_fetch(
+        certificate_id, by=f"token {token.id}", address="127.0.0.1", user_agent="manual-download"
+    )
+    await api.services.activity.fetches.flush()
+    assert "until" not in await forecast(api)
     api.services.activity.fetches.record_fetch(
         certificate_id, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8"
     )
     await api.services.activity.fetches.flush()
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
-    assert "token" in result["reason"]
+    assert result["reason"].startswith(f"The token '{token.id}', which has downloaded the certificate, expires on")
+    assert (await forecast(api, client))["reason"].startswith("A token that has downloaded")
+    page = await (await administrator(api)).get()
+    assert page.id("status").text.startswith("Outage possible in")
+    assert page.root.all("title")[0].text.startswith("Outage possible on")
+    assert f"a downloaded copy of {SHOP} will expire" in page.id("status").text
+    assert "Client token expires" in page.text
     renewed = attrs.evolve(token, renewal=TokenRenewalState(until=format_go_time(NOW + 700 * DAY), key="k"))
     api.world.state.tokens.put(token.id, renewed)
     assert "until" not in await forecast(api)

@@ -103,8 +103,10 @@ async def test_renewal_without_parameters_succeeds_and_returns_its_impact():
         user.api.services.activity.reports.accept_report(
             "alice", AgentHostReport(host="web1", certificates=(installed,))
         )
-        (host,) = (await user.send("POST", "certificate/renew", name="shop"))["impact"]["dependents"]
-        assert (host["name"], host["effect"]) == ("web1", "The new certificate is not valid for api.example.com.")
+        impact = (await user.send("POST", "certificate/renew", name="shop"))["impact"]
+        assert "On hosts: web1. Possible outage: immediately." in impact["summary"]
+        (host,) = impact["dependents"]
+        assert "not valid for api.example.com. The outage occurs only if" in host["effect"]
 
 
 async def test_confirmation_survives_a_change_of_leader(autojump_clock):

@@ -170,6 +170,29 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
             assert ("Outage expected in 13 days" in page.text) == bool(alert_count)
 
 
+@pytest.mark.parametrize(
+    "error",
+    [
+        "nginx serves the certificate of www.test for old.test: configure it",
+        "nginx still has a site for old.test, but the certificate no longer has that name",
+    ],
+)
+async def test_outage_banner_names_the_failing_site(error: str) -> None:
+    async with open_api() as api:
+        issued = certificate("example.com", issuer="test")
+        api.world.state.publish_certificate(issued)
+        installed = InstalledCertificate(
+            issuer="test",
+            domain="example.com",
+            fingerprint=issued.fingerprint,
+            served=ServedCertificateProbe(why=error),
+        )
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="vm", certificates=(installed,)))
+        page = await (await administrator(api)).get()
+        assert "Clients get TLS errors for old.test on vm" in page.id("status").text
+        assert "vm serves a wrong certificate" in page.id("alerts").text
+
+
 async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
     async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
