@@ -73,10 +73,11 @@ class SettingsTestFailed(Conflict):
 class CertificateExists(Conflict):
     """A certificate with that identity is already stored. `hidden` is for callers who can't see it."""
 
+    VISIBLE = "certificate already exists"
     HIDDEN = "a certificate that you may not see already has this issuer and domain, or this name: set a unique 'name'"
 
     def __init__(self, key: str, *, hidden: bool = False, advice: str = "") -> None:
-        message = self.HIDDEN if hidden else "certificate already exists"
+        message = self.HIDDEN if hidden else self.VISIBLE
         super().__init__(f"{message}: {advice}" if advice else message)
         self.key = key
 

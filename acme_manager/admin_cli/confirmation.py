@@ -14,6 +14,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy, post_impact_request
 from acme_manager.admin_cli.options import combine_options
 from acme_manager.admin_cli.output import can_prompt, confirm, print_note
+from acme_manager.admin_cli.preflight import print_findings
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_value
 
@@ -90,17 +91,27 @@ def reject_lost_names(preview: JsonObject, advice: str) -> None:
 
 
 def end_if_dry_run(
-    session: Session, action: str, *, warning: str = "", objects: Sequence[str] = (), impacts: Sequence[JsonObject] = ()
+    session: Session,
+    action: str,
+    *,
+    warning: str = "",
+    objects: Sequence[str] = (),
+    impacts: Sequence[JsonObject] = (),
+    findings: Sequence[JsonObject] = (),
 ) -> None:
-    """With `--dry-run`, print what the command would do, and end the command successfully."""
+    """With `--dry-run`, print what the command would do, and exit: successfully, unless one of `findings` failed."""
     if not session.is_dry_run:
         return
     heading = f"Would {action[0].lower()}{action[1:]}. {warning}".rstrip()
-    session.print_result(
-        {"dry_run": True, "action": action, "objects": objects, "impacts": impacts},
-        "\n".join([heading, *_describe_details(objects, impacts), "Nothing was changed."]),
-    )
-    raise click.exceptions.Exit(ExitCode.SUCCESS)
+    result = {"dry_run": True, "action": action, "objects": objects, "impacts": impacts}
+    ok = all(finding["ok"] is not False for finding in findings)
+    if findings:
+        result |= {"ok": ok, "findings": findings}
+        if not session.json:
+            print_findings(findings)
+    summary = "Nothing was changed." if ok else "A check failed, so this change would fail. Nothing was changed."
+    session.print_result(result, "\n".join([heading, *_describe_details(objects, impacts), summary]))
+    raise click.exceptions.Exit(ExitCode.SUCCESS if ok else ExitCode.NEEDS_ATTENTION)
 
 
 def request_impacts(session: Session, client: ApiClient, action: str, **objects: object) -> list[JsonObject]:

@@ -109,7 +109,8 @@ def select_provider_bindings(
         ]
         reason = describe_missing_credentials(credential_sets, dns_challenge, name, owner)
         message = f"{reason}: add or edit credentials on the DNS providers page"
-        raise DnsCredentialsMissing(message + format_did_you_mean_domain([name], usable_zones))
+        domain = name.removeprefix("_acme-challenge.")  # suggest what to type, instead of the record's name
+        raise DnsCredentialsMissing(message + format_did_you_mean_domain([domain], usable_zones))
     return [DnsProviderBinding(dns_challenge)]
 
 

@@ -29,6 +29,7 @@ from acme_manager.admin_cli.confirmation import (
     confirm_update,
     confirmation_options,
     describe_changes,
+    end_if_dry_run,
     reject_lost_names,
     request_impacts,
 )
@@ -48,17 +49,15 @@ from acme_manager.admin_cli.options import (
     omit_unset,
 )
 from acme_manager.admin_cli.output import (
-    Colored,
-    Columns,
     can_prompt,
     confirm,
     is_terminal,
-    print_items,
     print_json,
     print_line,
     print_note,
     show_progress,
 )
+from acme_manager.admin_cli.preflight import print_findings
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
 from acme_manager.admin_cli.x509 import check_csr
@@ -68,8 +67,13 @@ _MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _SPIFFE_SCHEME = "spiffe://"
 _SETTING_FIELDS = ("csr", "renewal_note", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 _CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
-_CHECK_RESULTS = {True: Colored("ok", "green"), False: Colored("failed", "red"), None: Colored("unknown", "yellow")}
+_ZERO_RENEWAL_DAYS_ADVICE = (
+    "0 renews just before expiry, with little time for retries. To stop renewals, delete the certificate."
+)
 
+_skip_checks_option = click.option(
+    "--skip-checks", is_flag=True, help="Order even if a check finds a problem. Default without a terminal."
+)
 _setting_options = combine_options(
     click.option("--key-type", type=normalize_key_type, metavar="TYPE", help=f"One of {', '.join(KEY_TYPES)}."),
     click.option(
@@ -83,7 +87,10 @@ _setting_options = combine_options(
     click.option("--days", type=DAYS, help="The lifetime, if the CA offers a choice."),
     click.option("--profile", metavar="PROFILE", help="One of the CA's certificate profiles."),
     click.option(
-        "--renewal-days", type=convert_day_range, metavar="N|MIN-MAX", help="Renew this many days before expiry."
+        "--renewal-days",
+        type=convert_day_range,
+        metavar="N|MIN-MAX",
+        help=f"Renew this many days before expiry. {_ZERO_RENEWAL_DAYS_ADVICE}",
     ),
     click.option("--reuse-key/--no-reuse-key", default=None, help="Keep the private key at renewals."),
     click.option(
@@ -119,7 +126,7 @@ _setting_options = combine_options(
 @click.option("--name", metavar="NAME", help="An identifier that lets you change the issuer and domain later.")
 @_setting_options
 @click.option("--dry-run", is_flag=True, help="Check the names, DNS, CAA records and rate limits, and order nothing.")
-@click.option("--skip-checks", is_flag=True, help="Order even if a DNS check fails. Default without a terminal.")
+@_skip_checks_option
 @click.pass_obj
 def request_certificate(
     session: Session,
@@ -139,8 +146,7 @@ def request_certificate(
     If a name is protected, an approval request is sent, and the exit code is 5. The server issues the
     certificate as soon as the request is approved.
     """
-    if dry_run and skip_checks:
-        raise click.UsageError("a dry run reports every problem: use --dry-run without --skip-checks")
+    _reject_dry_run_without_checks(dry_run=dry_run, skip_checks=skip_checks)
     owner, primary_domain = split_owner_of_address(domains[0], owner)
     domains = (primary_domain, *domains[1:])
     if settings["name"]:
@@ -152,6 +158,7 @@ def request_certificate(
     if body["domain"].startswith(_SPIFFE_SCHEME) and not body.get("name"):
         body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
         print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")
+    _warn_about_zero_renewal_days(body)
     prepared = _prepare_request(client, owner, body)
     body |= {field: prepared[field] for field in ("issuer", "dns_challenge") if prepared.get(field)}
     _print_notes_and_warnings(prepared)
@@ -166,6 +173,8 @@ def request_certificate(
     if dry_run:
         return _check_request(session, client, owner, body)
     _report_blockers(prepared.get("blockers", []), stop=can_prompt() and not skip_checks)
+    if prepared.get("warnings") and can_prompt():
+        confirm("Order another certificate?", yes=skip_checks)
     query = {"owner": owner, "queue": True, "purpose": purpose}
     reference = CertificateRef.from_json({**body, "owner": owner or ""})
     with _follow_order(session, client, reference):
@@ -192,6 +201,7 @@ def request_certificate(
 @click.option("--renewal-note", metavar="TEXT", help="How to obtain the next version of an imported certificate.")
 @click.option("--clear", multiple=True, type=click.Choice(_CLEARABLE_SETTINGS), help="Reset a setting to its default.")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier versions once the new certificate is stored.")
+@_skip_checks_option
 @confirmation_options
 @click.pass_obj
 def update_certificate(
@@ -201,7 +211,10 @@ def update_certificate(
 
     Settings that you omit stay as they are. The server orders a new certificate, unless only labels or renewal
     settings change. --domain and --label replace the whole current list.
+
+    An order gets the same checks as a new request. With --dry-run, the exit code is 4 if a check fails.
     """
+    _reject_dry_run_without_checks(dry_run=session.is_dry_run, skip_checks=options["skip_checks"])
     client = session.client
     reference = find_certificate(client, certificate, owner, issuer)
     stored = client.get("/certificate/metadata", reference.query)
@@ -234,23 +247,16 @@ def update_certificate(
         if "issuer" in changes:
             update["issuer"] = changes["issuer"]
         impacts = request_impacts(session, client, "update", certificate_updates=[update])
-    if options["revoke_old"]:
-        confirm_action(
-            session,
-            f"Update {reference.label}, and revoke its earlier versions",
-            yes=options["yes"],
-            warning=IRREVERSIBLE,
-            objects=differences,
-            impacts=impacts,
-        )
-    else:
-        confirm_update(session, f"Update {reference.label}", yes=options["yes"], objects=differences, impacts=impacts)
+    if not stored[0].get("imported"):
+        _warn_about_zero_renewal_days(changes)
+    body = {**current_settings, **changes, "revoke": options["revoke_old"]}
+    _check_and_confirm_update(session, reference, body, options, differences=differences, impacts=impacts)
     with _follow_order(session, client, reference):
         response = client.request(
             "PUT",
             "/certificate",
             query={"owner": reference.owner, "queue": True, "purpose": purpose},
-            body={**current_settings, **changes, "revoke": options["revoke_old"]},
+            body=body,
             headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
@@ -470,6 +476,61 @@ def _prepare_request(client: ApiClient, owner: str | None, body: JsonObject) -> 
         return {}  # the request itself reports the error, and records it in the audit log
 
 
+def _check_and_confirm_update(
+    session: Session,
+    reference: CertificateRef,
+    body: JsonObject,
+    options: dict[str, Any],
+    *,
+    differences: list[str],
+    impacts: list[JsonObject],
+) -> None:
+    """Return if the update may be sent. A dry run ends the command here. Raises CliError."""
+    findings = _check_update(session, reference, body)
+    action = f"Update {reference.label}"
+    warning = ""
+    if options["revoke_old"]:
+        action += ", and revoke its earlier versions"
+        warning = IRREVERSIBLE
+    end_if_dry_run(session, action, warning=warning, objects=differences, impacts=impacts, findings=findings)
+    _report_blockers(findings, stop=can_prompt() and not options["skip_checks"])
+    if options["revoke_old"]:
+        confirm_action(session, action, yes=options["yes"], warning=warning, objects=differences, impacts=impacts)
+    else:
+        confirm_update(session, action, yes=options["yes"], objects=differences, impacts=impacts)
+
+
+def _check_update(session: Session, reference: CertificateRef, body: JsonObject) -> list[JsonObject]:
+    """Return the results of all checks for a dry run, and otherwise only the faults that block the order."""
+    try:
+        with show_progress("Checking the update"):
+            response = session.client.request(
+                "POST",
+                "/certificate/update/check",
+                query={"owner": reference.owner},
+                body={**body, "blockers_only": not session.is_dry_run},
+            )
+    except ApiError as error:
+        if not session.is_dry_run:
+            return []  # the update itself reports the error, and records it in the audit log
+        if error.status not in {*_MISSING_ROUTE_STATUSES, HTTPStatus.FORBIDDEN}:
+            raise
+        # An older server, or a read-only caller, can still show the changes.
+        print_note(f"Warning: the server did not run the preflight checks: {error.message}", "yellow")
+        return []
+    return list(response.json()["findings"])
+
+
+def _reject_dry_run_without_checks(*, dry_run: bool, skip_checks: bool) -> None:
+    if dry_run and skip_checks:
+        raise click.UsageError("a dry run reports every problem: use --dry-run without --skip-checks")
+
+
+def _warn_about_zero_renewal_days(settings: JsonObject) -> None:
+    if re.fullmatch(r"0+(-0+)?", settings.get("renewal_days", "")):
+        print_note(f"Warning: --renewal-days {_ZERO_RENEWAL_DAYS_ADVICE}", "yellow")
+
+
 def _print_notes_and_warnings(prepared: JsonObject) -> None:
     for note in prepared.get("notes", ()):
         print_note(f"Note: {note}.")
@@ -542,17 +603,7 @@ def _print_check_report(session: Session, report: JsonObject, failure_summary: s
     if session.json:
         print_json(report)
     else:
-        columns: Columns = {
-            "Check": "check",
-            "Result": lambda finding: _CHECK_RESULTS[finding["ok"]],
-            "Detail": "detail",
-        }
-        print_items(report["findings"], columns)
-        for finding in report["findings"]:
-            if finding.get("remedy"):
-                print_line(f"Fix for {finding['check']}: {adapt_advice_to_terminal(finding['remedy'])}")
-            if finding.get("record"):
-                print_line(f"  {finding['record']}")
+        print_findings(report["findings"])
         if report.get("impact"):
             for line in describe_impact({**report["impact"], "warnings": ()}):  # the table has the warnings
                 print_line(line)

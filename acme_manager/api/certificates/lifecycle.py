@@ -27,6 +27,7 @@ from acme_manager.actions.certificates.listing import (
 )
 from acme_manager.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
 from acme_manager.actions.certificates.request_defaults import complete_request, find_order_blockers
+from acme_manager.actions.certificates.update_checks import check_update, find_update_blockers
 from acme_manager.api.access.queued_requests import (
     QueuedRequestResponse,
     QueueQuery,
@@ -105,7 +106,21 @@ from acme_manager.services.impact.updates import analyze_finished_renewal, repor
 from acme_manager.services.orders.manual import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
-P = TypeVar("P", CertificateParams, ManualRenewalParams, RenewParams, RestoreParams, RevokeDeletedParams)
+
+
+@attrs.frozen(kw_only=True)
+class UpdateCheckParams(CertificateParams):
+    """The body of PUT `/api/v1/certificate`, with one more field.
+
+    - `blockers_only`: report only the DNS faults that would make the CA refuse the order, which is faster.
+    """
+
+    blockers_only: bool = False
+
+
+P = TypeVar(
+    "P", UpdateCheckParams, CertificateParams, ManualRenewalParams, RenewParams, RestoreParams, RevokeDeletedParams
+)
 check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
@@ -696,12 +711,36 @@ async def check_certificate() -> Response:
         findings.append(
             PreflightResult(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}")
         )
+    return _build_check_report(findings)
+
+
+def _build_check_report(findings: Sequence[PreflightResult]) -> Response:
     ok = all(finding.ok is not False for finding in findings)
     return json_response(
         PreflightReportResponse(
             ok=ok, findings=[build_struct_from_attributes(PreflightCheckResponse, finding) for finding in findings]
         )
     )
+
+
+@check_routes.post("/update/check")
+@describe_route(
+    {200: PreflightReportResponse},
+    body=UpdateCheckParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 408, 413, 500, 503),
+    is_dry_run=True,
+)
+async def check_certificate_update() -> Response:
+    """Check an update without changing the certificate (dry run).
+
+    Validates the update, and runs the checks of POST `/api/v1/certificate/check` if the update needs an order. The
+    status is 200 even if these checks fail: see `ok` in the response. Requires the scope `update`.
+    """
+    _, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
+    run_checks = find_update_blockers if params.blockers_only else check_update
+    return _build_check_report(await run_checks(caller, params))
 
 
 @check_routes.post("/prepare")

@@ -424,6 +424,17 @@ async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
     return redirect_to(build_certificate_page_url(renewed_id, flash="renewing"))
 
 
+@form_handler(routes, "certificate-renew-check", any_node=True)
+async def show_renewal_check(viewer: Viewer, form: Form) -> Response:
+    """Test the renewal without an order, and show the results."""
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
+    caller = None if viewer.admin else viewer.get_acting_token(certificate.owner)
+    services = current_services()
+    certificate = services.certificates.actions.get_for_change(certificate.id, caller)
+    preview = await services.renewal_previewer.preview(caller, certificate, preflight=True)
+    return await render_page("certificates/renewal_check.html", viewer, certificate=certificate, preview=preview)
+
+
 class RestorableCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A deleted certificate that can be restored.
 

@@ -196,6 +196,11 @@ def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases
     if isinstance(error, NameNotAllowed):
         parameter = "issuer" if error.name in current_services().settings.issuers else "domain"
         fields = {field_aliases.get(parameter, parameter): str(error)}
+    existing = None
+    if isinstance(error, CertificateExists):
+        existing = find_visible_certificate(viewer, CertificateId.from_key(error.key))
+        if str(error) == CertificateExists.VISIBLE:
+            formatted["detail"] = ""  # the title says the same
     order = list(FIELD_LABELS)
     field_messages = {name: fields[name] for name in sorted(fields.keys() & FIELD_LABELS, key=order.index)}
     other_messages = [message for name, message in fields.items() if name not in field_messages]
@@ -203,9 +208,7 @@ def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases
     return formatted | {
         "fields": field_messages,
         "others": [*formatted["others"], *other_messages],
-        "existing_certificate": find_visible_certificate(viewer, CertificateId.from_key(error.key))
-        if isinstance(error, CertificateExists)
-        else None,
+        "existing_certificate": existing,
         "retry_at": current_services().clock.now() + timedelta(seconds=wait_seconds) if wait_seconds else None,
     }
 

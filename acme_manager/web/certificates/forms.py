@@ -30,6 +30,7 @@ from acme_manager.actions.certificates.request_defaults import (
     find_order_blockers,
     group_issuers_by_purpose,
 )
+from acme_manager.actions.certificates.update_checks import find_update_blockers
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -364,6 +365,8 @@ async def show_update_certificate_form(viewer: Viewer, form: Form, error: BaseEx
     form = rebase_form(form, build_certificate_baseline_form(certificate), error)
     context = await _build_update_form_context(viewer, form, certificate)
     context["unconfirmed"] = get_unconfirmed_impact(error)
+    if isinstance(error, OrderBlocked):
+        context |= {"preflight_results": error.blockers, "is_blocked": True}
     return await render_certificate_form(_UPDATE_TEMPLATE, viewer, certificate_to_json(certificate), error, **context)
 
 
@@ -383,6 +386,9 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
             )
         return await _update_and_rename(viewer, form, certificate, params)
     if reissue_fields:
+        blockers = [] if form.is_checked("skip_checks") else await find_update_blockers(caller, params)
+        if blockers:
+            raise OrderBlocked(blockers)
         require_confirmed_impact(form, await _analyze_update(viewer, certificate, params))
     purpose = parse_approval_purpose(form)
     try:
@@ -500,6 +506,7 @@ async def _build_update_form_context(
         reissue_reasons=reissue_labels,
         impact=impact,
         unconfirmed=None,
+        is_blocked=False,
         preflight_results=preflight_results,
         is_key_exposed=bool(current.revoked_at) or current_services().certificates.actions.is_key_disclosed(current),
         has_challenge_failed=condition.remedy is ConditionRemedy.DNS,

@@ -93,6 +93,14 @@ NAMED = "/api/v1/certificate/web"
 CERTIFICATE_API = (
     Route("POST /api/v1/certificate", WRITERS, query=SHOP, json=NEW_CERTIFICATE),
     Route("PUT /api/v1/certificate", WRITERS, query=SHOP, json=CERTIFICATE | {"san": "more.shop.example"}),
+    Route(
+        "POST /api/v1/certificate/update/check",
+        WRITERS,
+        query=SHOP,
+        json=CERTIFICATE | {"san": "more.shop.example"},
+        shows="findings",
+        changes=False,
+    ),
     Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE),
     Route(
         "POST /api/v1/certificate/renew/check",
@@ -655,6 +663,7 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/certificate-update", EDITORS, query=OF_SHOP),
     Route("POST /ui/certificate-update", EDITORS, form=OF_SHOP | {"labels": "b=c"}),
     Route("POST /ui/certificate-update-check", EDITORS, form=OF_SHOP | {"labels": "b=c"}, changes=False),
+    Route("POST /ui/certificate-renew-check", EDITORS, form=OF_SHOP, changes=False),
     Route("POST /ui/certificate-renew", EDITORS, form=OF_SHOP),
     Route("GET /ui/certificate-revoke-earlier", EDITORS, query=OF_SHOP, given=scene.given_renewal),
     Route("POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP, given=scene.given_renewal),

@@ -185,6 +185,67 @@ async def test_cli_stops_on_a_terminal_and_warns_a_script(monkeypatch):
         await site.run("certificate request unknown.example.org")
 
 
+async def test_cli_checks_an_edit_like_a_request(monkeypatch):
+    typo = f"certificate update {DOMAIN} --add-domain wwww.example.org"
+    async with open_site() as site:
+        await site.request("cli", DOMAIN)
+        output = await site.run(f"{typo} --dry-run", 4)
+        assert "neither an A nor an AAAA" in output
+        assert "already exists" not in output
+        assert '"ok": false' in await site.run(f"{typo} --dry-run --json", 4)
+        await site.run(f"certificate update {DOMAIN} --key-type ec384 --dry-run")
+        with monkeypatch.context() as patch:
+            patch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
+            assert "--skip-checks" in await site.run(typo, 1)
+            assert len(site.api.world.ca.placed) == 1
+            await site.run(f"{typo} --skip-checks")
+            await site.run(f"certificate update {DOMAIN} --label needs=no-order")
+        assert "neither an A nor an AAAA" in await site.run(f"certificate update {DOMAIN} --key-type ec384")
+        assert len(site.api.world.ca.placed) == 3
+
+
+async def test_edit_form_and_renewal_test_find_a_name_without_address():
+    async with open_site() as site:
+        await site.request("ui", DOMAIN)
+        browser = await administrator(site.api)
+        page = await browser.submit((await browser.get(EDIT_PAGE)).form("certificate-update"), san="wwww.example.org")
+        assert "neither an A nor an AAAA" in page.id("preflight").text
+        saved = await browser.submit(page.form("certificate-update"), skip_checks="on")
+        await site.api.settle()
+        page = await browser.submit((await browser.follow(saved)).form("certificate-renew-check"))
+        assert "neither an A nor an AAAA" in page.id("preflight").text
+        await site.api.settle()
+        assert len(site.api.world.ca.placed) == 2
+
+
+async def test_cli_warns_that_zero_renewal_days_is_no_pause():
+    async with open_site() as site:
+        assert "To stop renewals" in await site.run(f"certificate request {DOMAIN} --renewal-days 0")
+        assert "To stop renewals" not in await site.run(f"certificate update {DOMAIN} --renewal-days 10")
+        assert "To stop renewals" in await site.run(f"certificate update {DOMAIN} --renewal-days 0")
+
+
+async def test_terminal_asks_before_ordering_covered_names(monkeypatch):
+    async with open_site() as site:
+        await site.request("cli", DOMAIN)
+        monkeypatch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
+        monkeypatch.setattr("click.confirm", lambda *_args, **_options: False)
+        assert "canceled" in await site.run(f"certificate request {DOMAIN} --name second", 1)
+        await site.run(f"certificate request {DOMAIN} --name second --skip-checks")
+
+
+async def test_form_reports_a_duplicate_once():
+    async with open_site() as site:
+        await site.request("ui", DOMAIN)
+        browser = await administrator(site.api)
+        form = (await browser.get("certificate-request")).form("certificate-request")
+        for address in ("certificate-check", "certificate-request"):
+            page = await browser.post(address, form.with_({"domain": DOMAIN}))
+            assert page.text.count("already exists") == 1
+            assert "checks passed" not in page.text
+
+
 async def test_cli_renames_and_undoes_without_an_order():
     async with open_site() as site:
         await site.request("cli", DOMAIN)

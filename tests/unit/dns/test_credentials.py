@@ -89,7 +89,7 @@ def test_credentials_are_limited_to_their_zones_and_owners() -> None:
 
 def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
     credential_sets = by_name(make_credentials("corp", "example.com", owners=("team-*",)))
-    with pytest.raises(DnsFailed, match=r"; did you mean '_acme-challenge\.example\.com'\?"):
+    with pytest.raises(DnsFailed, match=r"; did you mean 'example\.com'\?"):
         select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "team-web")
     with pytest.raises(DnsFailed, match=r"on the DNS providers page$"):
         select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "alice")

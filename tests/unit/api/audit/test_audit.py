@@ -19,6 +19,7 @@ from tests.unit.api.world import ADMIN, open_api
 CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {
     "check.check_certificate",
+    "check.check_certificate_update",
     "check.prepare_certificate_request",
     "renewal_check.check_renewal",
     "declarations.check_declarations",
@@ -40,6 +41,7 @@ EXEMPT = {
     "ui_operations.show_bulk_transfer_form",
     "ui_operations.submit_preview_bulk_operation",
     "ui_tokens.show_token_coverage",
+    "ui_certificate.show_renewal_check",
     "ui_certificate_changes.show_request_preflight_results",
     "ui_certificate_changes.show_certificate_update_preview",
 }
