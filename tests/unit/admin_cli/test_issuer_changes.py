@@ -20,7 +20,7 @@ async def test_automate_and_update_warn_about_the_new_issuer(tmp_path, monkeypat
         assert "Nobody trusts" in await cli.text("certificate automate web/shop --to test --dry-run")
         await cli.run("certificate request new.example.com --owner web --name new --issuer test")
         assert "Nobody trusts" in await cli.text(
-            "certificate update web/new --new-issuer bare --http-challenge builtin --dry-run"
+            "certificate update web/new --new-issuer bare --http-challenge builtin --dry-run", expect=4
         )
         assert "Nobody trusts" not in await cli.text("certificate update web/new --key-type ec384 --dry-run")
 

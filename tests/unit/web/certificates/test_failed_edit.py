@@ -57,7 +57,8 @@ async def test_commands_end_the_alert_but_an_unrelated_edit_does_not(tmp_path, m
                 await cli.run(correction.format(id=alert["id"]))
                 assert await cli.json("alert list refuses") == []
             await cli.run(f"{update} --remove-domain {TYPO}", expect=2)
-            assert "key_type: ec256 -> ec384" in await cli.text(f"{update} --key-type ec384 --dry-run")
+            # The CA is still refusing, so a check fails.
+            assert "key_type: ec256 -> ec384" in await cli.text(f"{update} --key-type ec384 --dry-run", expect=4)
 
 
 async def test_audit_detail_names_the_default_key_type():
