@@ -100,7 +100,11 @@ def format_install_command(optional_part: str) -> str:
     if _INSTALL_HINTS_FILE.is_file():
         return str(json.loads(_INSTALL_HINTS_FILE.read_text(encoding="utf-8"))[optional_part])
     if optional_part == "agent":
-        return "build them in a checkout: `scripts/release --agent`"
+        return (
+            "install the agent on the host first, from its deb or RPM package or from the server's wheel, which "
+            "contains the agent. `sudo acme-manager-client -version` must work there. To offer the packages from this "
+            "server, set `-server.agent-packages`"
+        )
     lock_file = locate_shipped_config_file(f"{optional_part}.lock")
     pip = Path(sys.prefix, "bin", "pip")
     command = [str(pip)] if pip.exists() else ["pip", "--python", sys.prefix]  # uv makes environments without one

@@ -16,7 +16,15 @@ FILE_NAME = "acme-manager.pyz"
 # Rich's own dependencies serve Markdown and syntax highlighting, which this program doesn't use.
 PACKAGE_BY_LIBRARY = {"click": "click", "pyyaml": "yaml", "rich": "rich"}
 
-_OWN_SOURCES = ("__init__.py", "no_proxy.py", "object_ids.py", "server_url.py", "suggestions.py", "admin_cli/**/*.py")
+_OWN_SOURCES = (
+    "__init__.py",
+    "no_proxy.py",
+    "object_ids.py",
+    "server_url.py",
+    "suggestions.py",
+    "token_scopes.py",
+    "admin_cli/**/*.py",
+)
 _INTERPRETER_LINE = b"#!/usr/bin/env python3\n"
 _MAIN_MODULE = b"""\
 import sys

@@ -87,7 +87,7 @@ def list_install_command_warnings() -> list[str]:
     if not current_services().agent_packages.find_newest_files():
         warnings.append(
             "The install command works only on hosts that already have the agent. This server does not have the "
-            f"agent's packages. To add the packages, {format_install_command('agent')}"
+            f"agent's packages: {format_install_command('agent')}"
         )
     host = urlsplit(current_server_endpoint().url).hostname or ""
     if host == "localhost" or (is_ip_address(host) and ip_address(host).is_loopback):

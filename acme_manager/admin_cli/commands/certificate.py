@@ -81,6 +81,17 @@ def _format_deployment_deadline(deployment: JsonObject) -> str:
     return "" if is_expiry else format_time(deployment["deadline"])
 
 
+def _describe_version(version: JsonObject) -> str:
+    problem = version.get("unrevoked") or version.get("error")
+    if problem:
+        return str(problem)
+    if version.get("revoked"):
+        return "revoked"
+    if version.get("destroyed") and not version.get("valid"):
+        return "removed from storage, usually after revocation or expiry"
+    return ""
+
+
 _DEPLOYMENT_COLUMNS: Columns = {
     "Status": lambda deployment: color_by_severity(deployment["status_label"], deployment["severity"]),
     "Endpoint": "endpoint",
@@ -93,7 +104,7 @@ _VERSION_COLUMNS: Columns = {
     "Serial": "serial",
     "Created": lambda version: format_time(version["created"]),
     "Valid": lambda version: version.get("valid", False),
-    "Note": lambda version: version.get("unrevoked") or version.get("error"),
+    "Note": _describe_version,
 }
 
 group = Group(

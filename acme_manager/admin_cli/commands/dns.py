@@ -8,6 +8,7 @@ from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import dns_credentials
 from acme_manager.admin_cli.commands.stored_settings import print_test_result, request_test
+from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import search_argument
 from acme_manager.admin_cli.output import print_json, print_section
 from acme_manager.admin_cli.session import Session
@@ -59,6 +60,7 @@ def show_setup(session: Session, words: tuple[str, ...]) -> None:
     "test",
     examples="""
     acme-manager dns test corp
+    acme-manager dns test example.com
     acme-manager dns test cloudflare example.com
     """,
 )
@@ -70,10 +72,30 @@ def check_provider(session: Session, provider: str, domain: str | None, owner: s
     """Create a TXT record, wait until it is visible, and remove it. For administrators.
 
     Without DOMAIN, each zone of the credentials is tested. With DOMAIN, you can also name a provider or a plugin.
+    A zone in place of CREDENTIALS selects the credentials that list this zone.
     """
     if domain is not None:
         body = {"provider": provider, "domain": domain, "owner": owner}
         return print_test_result(session, request_test(session, provider, "/dns/test", body))
     if owner:
         raise click.UsageError("--owner needs a DOMAIN")
-    return print_test_result(session, dns_credentials.CREDENTIALS.test(session, provider))
+    return print_test_result(
+        session, dns_credentials.CREDENTIALS.test(session, _find_credentials_name(session, provider))
+    )
+
+
+def _find_credentials_name(session: Session, reference: str) -> str:
+    """Return the name of the credentials with this name, or else with this zone. Raises CliError."""
+    entries = session.admin_client.get_all("/dns/credentials")
+    if any(entry["name"] == reference for entry in entries):
+        return reference
+    zone = reference.lower().removesuffix(".")
+    names: list[str] = [entry["name"] for entry in entries if zone in entry["zones"]]
+    if not names:
+        raise CliError(
+            f"the server has no DNS credentials with the name or zone '{reference}'",
+            "Run 'acme-manager dns list' to see the names and zones.",
+        )
+    if len(names) > 1:
+        raise InvalidInput(f"several DNS credentials have the zone {zone}", f"Use one of: {', '.join(names)}.")
+    return names[0]

@@ -260,7 +260,7 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
 @confirmation_options
 @click.pass_obj
 def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: bool, yes: bool) -> None:
-    """Remove a host that no longer exists. Its certificates stay.
+    """Remove a host that no longer exists. Its certificates stay, and by default its token too.
 
     An administrator can remove a host at any time. If its agent still runs, the host reappears within an hour.
     """
@@ -269,9 +269,27 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
     consequence = ", and revoke its tokens" if revoke_tokens else ""
     impacts = request_impacts(session, client, "revoke", tokens=host["token_ids"]) if revoke_tokens else []
     action = f"Remove the host {format_with_owner(host['name'], host['owner'])}{consequence}"
-    confirm_action(session, action, yes=yes, objects=_describe_checked_endpoints(client, [host]), impacts=impacts)
+    kept_token_ids = [] if revoke_tokens else _list_unrevoked_token_ids(client, host)
+    objects = _describe_checked_endpoints(client, [host])
+    objects += [f"The token {token_id} will not be revoked" for token_id in kept_token_ids]
+    confirm_action(session, action, yes=yes, objects=objects, impacts=impacts)
     client.delete(build_path("hosts", host["owner"], host["name"]), {"revoke_tokens": revoke_tokens})
     session.print_result({"owner": host["owner"], "name": host["name"]}, f"Removed the host {name}.")
+    for token_id in kept_token_ids:
+        print_note(
+            "The host's token keeps its access to certificates and private keys until it expires or is revoked. "
+            f"If nothing else uses the token, run as an administrator: {format_command('token', 'revoke', token_id)}",
+            "yellow",
+        )
+
+
+def _list_unrevoked_token_ids(client: ApiClient, host: JsonObject) -> list[str]:
+    """Return the IDs of a host's tokens. Only an administrator can look up, and so omit, the revoked tokens."""
+    return [
+        token_id
+        for token_id in host["token_ids"]
+        if not client.is_admin or client.exists(build_path("token", token_id))
+    ]
 
 
 @group.command("prune", examples="acme-manager host prune")

@@ -29,11 +29,13 @@ from acme_manager.admin_cli.output import Columns, print_fields, print_json, pri
 from acme_manager.admin_cli.overwriting import build_token_rule
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
+from acme_manager.token_scopes import SCOPE_DESCRIPTIONS, format_viewer_advice
 
 _NEVER = "never"
 _RIGHTS_FIELDS = ("scope", "domains", "issuers")
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_SCOPE_HELP = "Any of create, read, update, delete and report."
+_SCOPE_HELP = " ".join(f"{scope}: {description}." for scope, description in SCOPE_DESCRIPTIONS.items())
+_VIEWER_ADVICE = format_viewer_advice("with 'acme-manager user add NAME --role viewer'")
 _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
     "domains": {"domains": []},
     "installs": {"installs": []},
@@ -110,6 +112,10 @@ def _describe_token(token: JsonObject) -> str:
     return format_with_owner(f"the token {token.get('token_name') or token['id']}", token["username"])
 
 
+def _describe_scopes(token: JsonObject) -> str:
+    return " ".join(f"{SCOPE_DESCRIPTIONS.get(scope, scope)}." for scope in token.get("scope") or ())
+
+
 def _require_support_for_installs(client: ApiClient) -> None:
     """Raise ApiError if the server would ignore `installs`, and so grant all certificates. Its preview is strict."""
     try:
@@ -182,6 +188,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Rate limit window", token.get("rate_limit_window")),
             ("Orders per window", token.get("rate_limit_max_requests")),
             ("Created by", token.get("created_by", "unknown")),
+            ("Permissions", _describe_scopes(token)),
         ]
     )
 
@@ -196,7 +203,7 @@ def show_token(session: Session, reference: str | None) -> None:
 )
 @click.argument("name", required=False)
 @click.option("--owner", "username", metavar="OWNER", help="Needed only if the server has several owners.")
-@list_option("--scope", required=True, metavar="SCOPE", help=_SCOPE_HELP)
+@list_option("--scope", required=True, metavar="SCOPE", help=f"{_SCOPE_HELP} {_VIEWER_ADVICE}")
 @click.option("--duration", default="90d", show_default=True, metavar="DURATION", help="The lifetime, or 'never'.")
 @_setting_options
 @_secret_output_option
@@ -213,6 +220,8 @@ def create_token(session: Session, /, name: str | None, duration: str, output: s
     if "installs" in body:
         _require_support_for_installs(session.admin_client)
     _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
+    if set(body["scope"]) == {"read"} and "installs" not in body and not session.json:
+        print_note(f"Permissions: {_describe_scopes(body)} {_VIEWER_ADVICE}")
 
 
 @group.command(

@@ -129,8 +129,8 @@ def _find_user(session: Session, name: str) -> JsonObject:
             return user
     raise CliError(
         f"there is no invited user '{name}'",
-        "Run 'acme-manager user list'. For SSO users and the keys in config.yml, use 'acme-manager user offboard'. "
-        f"To review a removed user, run: {_format_review_command(name)}",
+        "Run 'acme-manager user list'. For SSO users, use 'acme-manager user offboard'. "
+        f"To review a key in config.yml or a removed user, run: {_format_review_command(name)}",
     )
 
 
@@ -174,10 +174,7 @@ def offboard_user(
     client = session.admin_client
     person = {"api_key" if key_holder else "user": name}
     review = client.get("/access-review", person)
-    if not key_holder and name.casefold() in map(str.casefold, review.get("related_users", ())):
-        print_note(
-            f'This is about the SSO user {name}. For the invited user, run: acme-manager user remove "{name}"', "yellow"
-        )
+    _warn_about_identity(name, review, key_holder=key_holder)
     if session.is_dry_run:
         session.print_details(review, print_access_review)
         print_note("Nothing was changed.")
@@ -204,6 +201,24 @@ def offboard_user(
         _print_result(name, result, is_invited=is_invited)
     if result["error"]:
         raise CliError(result["error"])
+
+
+def _warn_about_identity(name: str, review: JsonObject, *, key_holder: bool) -> None:
+    """Warn if the review may be about another identity than was meant. Earlier servers don't send these fields."""
+    if not key_holder and name.casefold() in map(str.casefold, review.get("related_users", ())):
+        print_note(
+            f'This is about the SSO user {name}. For the invited user, run: acme-manager user remove "{name}"', "yellow"
+        )
+    elif review.get("api_key_namesake"):
+        print_note(
+            f"This covers only the SSO user {name}. For the admin API key with this name and its tokens, run: "
+            f"{_format_review_command(name)}",
+            "yellow",
+        )
+    elif review.get("person_unknown"):
+        kind = "admin API key" if key_holder else "SSO user"
+        advice = "" if key_holder else " For an admin API key or a removed user, add --key-holder."
+        print_note(f"The server has no record of the {kind} {name}. Check the spelling.{advice}", "yellow")
 
 
 def _list_ids_in_use(review: JsonObject) -> set[str]:

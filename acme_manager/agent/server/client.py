@@ -643,7 +643,7 @@ def _is_fingerprint_revoked(versions: Sequence[Mapping[str, Any]] | None, finger
     if versions is None:  # from the Go program
         return None
     matching = [version for version in versions if version["fingerprint"] == fingerprint]
-    if not matching:  # revoked versions are destroyed, and their fingerprints with them
+    if not matching:  # revoked versions are destroyed, and their fingerprints may be lost
         return any(version["destroyed"] for version in versions)
     return not any(version["valid"] and not version["unrevoked"] for version in matching)
 

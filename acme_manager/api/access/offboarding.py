@@ -108,6 +108,9 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `related_users`: the invited users whom a person has invited, also indirectly, or who have the person's name. The
       person may have their API keys or links, which stay valid after an offboarding.
     - `unused_invitations`: the users who have a valid link from the person. An offboarding ends these links.
+    - `api_key_namesake`: true if an admin API key with the name of this SSO user is configured, or has left
+      credentials. Review and offboard its holder separately, with `api_key`.
+    - `person_unknown`: true if the server has no record of the person, whose name may be misspelled.
     - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
     - `key_search_complete`: false if other certificates with a downloaded key may be missing. Repeat the request.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
@@ -125,6 +128,8 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     unattributed_tokens: list[str]
     related_users: list[str]
     unused_invitations: list[str]
+    api_key_namesake: bool
+    person_unknown: bool
     changed_settings: list[ChangedSetting]
     key_search_complete: bool
     history_complete: bool
@@ -319,6 +324,8 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         unattributed_tokens=[token.id for token in review.unattributed_tokens],
         related_users=[user.name for user in review.related_users],
         unused_invitations=[user.name for user in review.unused_invitations],
+        api_key_namesake=review.has_api_key_namesake,
+        person_unknown=review.history.person is not None and not review.is_person_known,
         changed_settings=[
             ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
         ],

@@ -110,6 +110,7 @@ class AccessReview:
     - `user`: the invited user who is this person.
     - `related_users`: other invited users whose valid API keys or links a person may have, even after an offboarding.
     - `unused_invitations`: the users with a valid link from a person, which an offboarding ends.
+    - `has_api_key_namesake`: an admin API key with an SSO user's name is configured, or has left credentials.
     """
 
     credentials: ObtainedCredentials
@@ -123,6 +124,7 @@ class AccessReview:
     user: User | None = None
     related_users: Sequence[User] = ()
     unused_invitations: Sequence[User] = ()
+    has_api_key_namesake: bool = False
 
     @property
     def is_person_known(self) -> bool:
@@ -198,7 +200,19 @@ class AccessReviewer:
             user=self.users.find_actor(person.actor_name),
             related_users=related_users,
             unused_invitations=unused_invitations,
+            has_api_key_namesake=await self._has_api_key_namesake(person),
         )
+
+    def has_valid_api_key(self, person: Person) -> bool:
+        """Return True if the person's admin API key is still in this node's configuration."""
+        valid_keys = self.deps.context.settings.valid_api_keys(self.deps.clock.now())
+        return person.has_api_key and any(key.purpose.casefold() == person.name.casefold() for key in valid_keys)
+
+    async def _has_api_key_namesake(self, person: Person) -> bool:
+        key_holder = Person(person.name, has_api_key=True)
+        if person.has_api_key or self.users.find_actor(key_holder.actor_name):  # listed in `related_users`
+            return False
+        return self.has_valid_api_key(key_holder) or bool((await self.find_credentials_of_person(key_holder)).ids)
 
     async def review_token(self, token_id: str) -> AccessReview:
         """Review a token. Of a revoked token only the owner is known, so all of its keys count. Raises NotFound."""

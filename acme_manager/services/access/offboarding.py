@@ -118,11 +118,6 @@ class Offboarding:
     audit: AuditLog
     pending: PendingRequests[PendingOffboarding]
 
-    def has_valid_api_key(self, person: Person) -> bool:
-        """Return True if the person's admin API key is still in this node's configuration."""
-        valid_keys = self.deps.context.settings.valid_api_keys(self.deps.clock.now())
-        return person.has_api_key and any(key.purpose.casefold() == person.name.casefold() for key in valid_keys)
-
     def find_invited_namesake(self, person: Person) -> User | None:
         """Return the invited user who has the name of an SSO user."""
         if person.has_api_key:
@@ -159,7 +154,9 @@ class Offboarding:
     async def _finish(self, pending: PendingOffboarding) -> None:
         """Do the confirmed steps, except for hand-overs with a new secret, which nobody would receive."""
         person = pending.person
-        has_access = self.has_valid_api_key(person) if person.has_api_key else not self.users.is_offboarded(person.name)
+        has_access = (
+            self.reviewer.has_valid_api_key(person) if person.has_api_key else not self.users.is_offboarded(person.name)
+        )
         if has_access or self.invited_users.directory.find_actor(person.actor_name):
             return  # the request had no effect, or the person was readmitted
         review = await self.reviewer.review_person(person)
@@ -198,13 +195,13 @@ class Offboarding:
         person = request.person
         if person.has_obtained(request.successor):
             raise Conflict("you can't offboard yourself: ask another administrator")
-        if self.has_valid_api_key(person) and review.user is not None:
+        if self.reviewer.has_valid_api_key(person) and review.user is not None:
             raise Conflict(
                 f"nothing was changed, because an admin API key in config.yml also has the name '{person.name}': "
                 "remove that key or change its 'purpose' on every node first. To revoke the user's key now, run: "
                 f'acme-manager user reinvite "{person.name}"'
             )
-        if self.has_valid_api_key(person):
+        if self.reviewer.has_valid_api_key(person):
             raise Conflict(
                 f"nothing was changed, because the admin API key '{person.name}' is still valid: remove the key from "
                 "common.api_keys on every node first"
@@ -216,6 +213,12 @@ class Offboarding:
                 raise Conflict(
                     f"nothing was changed, because '{namesake.name}' is an invited user, not a known SSO user. Remove "
                     f'the user on the Users page, or run: acme-manager user remove "{namesake.name}"'
+                )
+            if review.has_api_key_namesake:
+                raise InvalidRequest(
+                    f"nothing was changed, because '{person.name}' is the name of an admin API key, not of a known SSO "
+                    "user. Offboard the key's holder instead (--key-holder; in the API, 'api_key')",
+                    "force",
                 )
             raise InvalidRequest(
                 f"nothing was changed, because the server has no record of '{person.name}'. Check the spelling against "

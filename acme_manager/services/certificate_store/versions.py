@@ -234,8 +234,8 @@ class RevokedSerials(RevocationLookup):
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     """One stored version of a certificate.
 
-    A version that is deleted, destroyed or unreadable has no certificate details. `error` says why a version is
-    unreadable.
+    A version that is deleted, destroyed or unreadable has certificate details only while another record lists them.
+    `error` says why a version is unreadable.
 
     - `issuer`: the issuer that issued this version.
     - `fingerprint`: the same value as `fingerprint` in the certificate's metadata.

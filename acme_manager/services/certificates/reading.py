@@ -200,9 +200,17 @@ class CertificateReader:
             raise CertificateNotFound(id.key)
         current_serial = read_versions[0].info.serial
         others = self._revocations.versions.list_other_certificates(read_versions[0], id)
-        revoked_numbers = {other.info.version for other in others if other.info.revoked}
+        revoked_by_number = {other.info.version: other.info for other in others if other.info.revoked}
         versions = [
-            replace(info, revoked=True) if not info.serial and info.version in revoked_numbers else info
+            replace(
+                revoked_by_number[info.version],
+                created=info.created,
+                deleted=info.deleted,
+                destroyed=info.destroyed,
+                error=info.error,
+            )
+            if not info.serial and info.version in revoked_by_number
+            else info
             for info in (version.info for version in read_versions)
         ]
         replaced = [

@@ -55,7 +55,7 @@ async def show_offboard_form(viewer: Viewer, form: Form, error: BaseException | 
         review=await review_access(viewer, user=form["user"], api_key=form["api_key"], token="", team=""),
         is_offboarded=not person.has_api_key and offboarding.users.is_offboarded(person.name),
         invited_namesake=offboarding.find_invited_namesake(person),
-        has_valid_api_key=offboarding.has_valid_api_key(person),
+        has_valid_api_key=offboarding.reviewer.has_valid_api_key(person),
         form=form,
         failure=error,
     )

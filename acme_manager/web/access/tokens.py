@@ -49,6 +49,7 @@ from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, g
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
+from acme_manager.token_scopes import SCOPE_DESCRIPTIONS, format_viewer_advice
 from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.access.token_coverage import (
     MAX_CHOSEN_CERTIFICATES,
@@ -396,6 +397,8 @@ async def _render_token_form(
         viewer,
         token=token,
         params=params,
+        scope_options=[(scope, scope.capitalize(), description) for scope, description in SCOPE_DESCRIPTIONS.items()],
+        viewer_advice=format_viewer_advice("under Settings > Users"),
         coverage=await _preview_coverage(params, token, chosen),
         chosen=chosen,
         unconfirmed=get_unconfirmed_impact(error),

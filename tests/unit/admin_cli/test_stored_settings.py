@@ -60,7 +60,9 @@ async def test_dns_secrets_never_come_from_arguments():
         await cli.run("dns update lab --owner shop --no-test")
         saved = cli.scene.services.settings.config.dns_credentials["lab"]
         assert (saved.zones, saved.owners, saved.env[SECRET_FIELD]) == (("lab.example",), ("shop",), SECRET)
-        await cli.run("dns test lab", expect=1)
+        for reference in ("lab", "Lab.example."):
+            assert "The test failed" in await cli.text(f"dns test {reference}", expect=1)
+        assert "dns list" in await cli.text("dns test other.example", expect=1)
         await cli.confirm("dns delete lab")
 
 
