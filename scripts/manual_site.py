@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import os
 import posixpath
 import re
 import shutil
@@ -107,10 +106,9 @@ def _run_zensical(files: Mapping[str, bytes]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
     shutil.copy(CONFIG, OUTPUT / "zensical.toml")
-    command = [sys.executable, "-m", "zensical", "build", "--strict"]
-    python_path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))  # for `github_slugify`
-    environ = {**os.environ, "PYTHONPATH": python_path}
-    result = subprocess.run(command, cwd=OUTPUT, env=environ, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "zensical", "build", "--strict", "--config-file", str(OUTPUT / "zensical.toml")]
+    # Zensical imports `github_slugify` from the working directory: pip's build isolation can remove a PYTHONPATH entry.
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if result.returncode != 0:
         report = _TERMINAL_COLOR.sub("", result.stdout + result.stderr)
         raise ManualBuildError(f"Zensical could not build the manual:\n{report}")
