@@ -146,7 +146,7 @@ async def compare_with_status_command(agent: Agent, faults: Sequence[Fault]) -> 
     for _ in range(MAX_RUNS_UNTIL_AGREEMENT):
         status = await agent.run("status", "-json", "-client.pull-only")
         assert status.stdout, status
-        if "answered too slowly" not in status.stdout:  # on an overloaded machine, the time for probes can end
+        if b"answered too slowly" not in status.stdout:  # on an overloaded machine, the time for probes can end
             break
     shown = {
         row["certificate"]: Shown(LEVELS_BY_VERIFICATION.get(row["verification"], PROBLEM_LEVELS), row["served"])
