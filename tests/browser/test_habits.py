@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 
 import pytest
@@ -16,6 +17,7 @@ from tests.browser.stage import Stage
 
 NARROW = {"width": 1000, "height": 800}
 MINUTE = 60  # seconds; a page is updated that often even if nothing happens
+ROUTE_TIMEOUT_SECONDS = 30
 COLUMNS = "domain,name,san,issuer,expires,due,labels,challenge,key_type,issued,serial"
 
 
@@ -88,6 +90,10 @@ def held_update(person: Person, old: str, new: str) -> Callable[[], None]:
     for _ in range(MINUTE):
         if not updates:
             page.clock.run_for(1000)
+    deadline = time.monotonic() + ROUTE_TIMEOUT_SECONDS
+    while not updates:  # the browser reports a request some time after the page has sent it
+        assert time.monotonic() < deadline, "the page requested no update"
+        page.wait_for_timeout(50)
 
     def update() -> None:
         response = updates[0].fetch()
