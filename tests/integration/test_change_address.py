@@ -111,7 +111,8 @@ async def test_agent_stays_connected_while_name_and_port_change(tmp_path: Path) 
 
         async def is_deployed() -> bool:
             leaf = await run("acme-manager certificate download www --part leaf")
-            return any(leaf in path.read_text() for path in agent.certificates.glob("**/www*.crt"))
+            installed = agent.certificates / "www.crt"
+            return installed.exists() and leaf in installed.read_text()
 
         with case("step 1"):
             await run_init_and_reload(server, add_name)
