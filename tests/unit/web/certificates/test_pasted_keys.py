@@ -27,6 +27,7 @@ CHECKS = {
     "certificate-check",
     "token-check",
     "certificate-update-check",
+    "certificate-renew-check",
     "operation-new",
     "certificates-labels",
     "certificates-owner",
