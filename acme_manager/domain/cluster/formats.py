@@ -174,7 +174,7 @@ INSTALLATION_SIZE = 29
 ALERT_LEVELS = 29
 USERS = 29
 AUDIT_KEY_HASHES = 29
-NEWEST = 29
+NEWEST = 30
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.
