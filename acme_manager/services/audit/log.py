@@ -306,7 +306,9 @@ class AuditLog:
         """
         oldest_first = sorted(self._slots.values(), key=lambda entry: (entry.number, entry.at))
         recent = exclude_known_entries(oldest_first, ())[::-1]
-        return await search_audit_log(recent, self._segments, query, limit=limit, before=before)
+        is_newest_known = self._last_stored_number > 0 or self._synced_term is not None
+        last_stored = self._last_stored_number if is_newest_known else None
+        return await search_audit_log(recent, last_stored, self._segments, query, limit=limit, before=before)
 
     async def verify_hash_chain(
         self, first_segment: int = 1, max_segments: int = _MAX_SEGMENTS_PER_VERIFICATION
@@ -456,14 +458,17 @@ class AuditLog:
             self._publish_queued_entries()
             packed = self._ring.get_data_format() >= formats.COMPACT
             while waiting := take_entries_fitting_segment(self._remove_copies_from_map(head), packed=packed):
-                if head.entry >= waiting[0].number:  # an earlier leader stored some, but did not mark them
-                    stored = await self._segments.read_newest_entries(head, waiting[0].number)
+                first_number = waiting[0].number
+                if head.entry >= first_number:  # an earlier leader stored some, but did not mark them
+                    stored = await self._segments.read_newest_entries(head, first_number, head.last)
                 else:
                     try:
                         head, stored = await self._append_segment_that_fits(head, waiting)
                     except RecordTooLarge as error:
                         self._skip_oversized_entry(waiting[0], error)
                         continue
+                if any(entry.number < first_number for entry in self._unstored_entries_in_map()):
+                    continue  # gossip has brought older entries, which must be compared with storage too
                 self._mark_stored_and_renumber_conflicts(stored, head.entry)
                 self._key_reads.add_stored_entries(stored)
                 stored_count += len(stored)
@@ -558,7 +563,9 @@ class AuditLog:
     async def _fill_map_from_storage(self, head: AuditChainHead) -> None:
         """Publish the stored entries that the map lacks after a cold start or lost gossip. Searches rely on the map."""
         numbers = {entry.number for entry in self._slots.values()}
-        oldest = max(min(numbers, default=1), head.entry - _SLOT_COUNT + 1)
+        # A whole refill has at least one entry per segment. Copies are recognized by comparison with these entries.
+        oldest = min(min(numbers, default=1), head.entry - _MAX_REFILL_SEGMENTS + 1)
+        oldest = max(oldest, head.entry - _SLOT_COUNT + 1, 1)
         missing = set(range(oldest, head.entry + 1)) - numbers
         if not missing:
             return

@@ -23,13 +23,12 @@ from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.errors import InvalidRequest, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import map_concurrently, raise_on_timeout
 
 _log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_REQUESTS = 4
 _VERIFY_BATCH_SEGMENTS = 32  # in memory at a time
-_MAX_DUPLICATE_SEARCH_SEGMENTS = 64  # searched for entries that an earlier leader may have stored
 _MAX_LEADER_CLOCK_SKEW_MS = 60_000
 _MAX_PURGED_SEGMENTS = 200  # per step; a leader that dies in a step may leave as many to its successor
 
@@ -99,9 +98,7 @@ class AuditSegmentStore:
         _log.info("audit log stored", segment=new_head.last, digest=new_head.digest, entries=len(entries))
         return new_head, entries
 
-    async def read_newest_entries(
-        self, head: AuditChainHead, down_to: int, max_segments: int = _MAX_DUPLICATE_SEARCH_SEGMENTS
-    ) -> Sequence[AuditRecord]:
+    async def read_newest_entries(self, head: AuditChainHead, down_to: int, max_segments: int) -> Sequence[AuditRecord]:
         """Return the newest entries in order, back to number `down_to`, from at most `max_segments` segments."""
         entries: list[AuditRecord] = []
         number = head.last
@@ -133,6 +130,13 @@ class AuditSegmentStore:
         return [
             entry for entries in await self.read_segment_range(newest, max(oldest, head.first)) for entry in entries
         ]
+
+    async def find_stored_number_up_to(self, head: AuditChainHead, limit: int) -> int:
+        """Return the highest number of a stored entry that does not exceed `limit`, or 0."""
+        newest_segments = replace(head, first=max(head.first, head.last - (head.entry - limit)))
+        segment = await self.bisect_segments(newest_segments, lambda entry: entry.number <= limit)
+        entries = await self.read_segment_entries(segment)
+        return max((entry.number for entry in entries if entry.number <= limit), default=0)
 
     async def bisect_segments(self, head: AuditChainHead, predicate: Callable[[AuditRecord], bool]) -> int:
         """Return the last segment whose first entry satisfies `predicate`; a number below `head.first` if none does.
@@ -241,6 +245,7 @@ class AuditSegmentStore:
 
 _SEARCH_BATCH_SEGMENTS = 16
 _MAX_SEGMENTS_PER_SEARCH = 128
+_MAP_CHECK_TIMEOUT_SECONDS = 5.0
 _SEARCH_TIME_SLACK_MS = 3600 * 1000  # allows for clock skew, so that a search misses nothing
 _MIN_OLDER_RUN_ENTRIES = 100  # a shorter run of old entries may come from a node that stored them late
 
@@ -308,18 +313,62 @@ class _AuditSearchProgress:
 
 
 async def search_audit_log(
-    recent: Sequence[AuditRecord], segments: AuditSegmentStore, query: AuditSearchCriteria, *, limit: int, before: str
+    recent: Sequence[AuditRecord],
+    last_stored: int | None,
+    segments: AuditSegmentStore,
+    query: AuditSearchCriteria,
+    *,
+    limit: int,
+    before: str,
 ) -> AuditPage:
-    """Search `recent` entries, newest first, and then storage. Raises InvalidRequest."""
+    """Search `recent` entries, newest first, and then storage. Raises InvalidRequest.
+
+    `recent` comes from the shared map, of which gossip may have brought only a part. `last_stored` is the number of the
+    newest stored entry, if the map has that number.
+    """
     progress = _AuditSearchProgress(query, limit, before)
+    try:
+        missing_number = await _find_newest_missing_number(recent, last_stored, segments)
+    except (StorageUnavailable, StorageDenied) as error:
+        progress.collect_matches(recent)
+        return progress.to_page(complete=False, error=str(error))
+    recent = [entry for entry in recent if entry.number > missing_number]
     if progress.collect_matches(recent):
         return progress.to_page(complete=False)
-    if recent and (recent[-1].number == 1 or _are_all_before_query_range(recent[-_MIN_OLDER_RUN_ENTRIES:], query)):
+    if recent and recent[-1].number == 1:
+        return progress.to_page(complete=True)
+    if len(recent) >= _MIN_OLDER_RUN_ENTRIES and _are_all_before_query_range(recent[-_MIN_OLDER_RUN_ENTRIES:], query):
         return progress.to_page(complete=True)
     try:
         return await _search_storage(progress, segments, query, recent[-1].number if recent else float("inf"))
     except (StorageUnavailable, StorageDenied) as error:
         return progress.to_page(complete=False, error=str(error))
+
+
+async def _find_newest_missing_number(
+    recent: Sequence[AuditRecord], last_stored: int | None, segments: AuditSegmentStore
+) -> int:
+    """Return the number of the newest stored entry that is missing among or after `recent`, or 0.
+
+    Storage is read only if the numbers have a hole. A hole is harmless if the leader has removed a copy there.
+    """
+    if not recent:
+        return 0
+    numbers = {entry.number for entry in recent}
+    oldest = recent[-1].number
+    if last_stored is not None and len(numbers) == max(recent[0].number, last_stored) - oldest + 1:
+        return 0
+    timeout_error = StorageUnavailable(f"storage did not respond within {_MAP_CHECK_TIMEOUT_SECONDS:g} s")
+    with raise_on_timeout(_MAP_CHECK_TIMEOUT_SECONDS, timeout_error):
+        head = await segments.read_head()
+        number = head.entry
+        while number > oldest:
+            if number not in numbers:
+                number = await segments.find_stored_number_up_to(head, number)
+                if number not in numbers:
+                    return number
+            number -= 1
+    return 0
 
 
 async def _search_storage(
