@@ -66,6 +66,12 @@ def compare_cas(source: IssuingCa | None, target: IssuingCa) -> Iterator[Flaw]:
     elif source.kind is CaKind.PRIVATE:
         reason = f"'{source.issuer}' is a private CA, so clients that trust only its root will get TLS errors"
         yield Flaw(FlawKind.OTHER_CA, Hold.UNTIL_DEADLINE, reason)
-    elif source.issuer == target.issuer or source.kind is CaKind.PUBLIC:
+    elif source.issuer == target.issuer:
         reason = f"'{target.issuer}' uses another directory URL than the current version, so clients must trust that CA"
+        yield Flaw(FlawKind.OTHER_CA, Hold.UNTIL_DEADLINE, reason)
+    elif source.id:
+        reason = (
+            f"'{target.issuer}' may use another root than '{source.issuer}', so clients that don't trust that root "
+            "will get TLS errors"
+        )
         yield Flaw(FlawKind.OTHER_CA, Hold.UNTIL_DEADLINE, reason)

@@ -157,7 +157,7 @@ async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock
     async with open_operating(fallback={"second": second}, lookup=lookup) as operating:
         await operating.make(4)
         operations, params = operating.renewing.world.operations, OperationParams(all=True, to="second")
-        refused, unknown, *_ = (await operations.preview_operation(BulkOperationKind.MOVE, params)).warnings
+        _, refused, unknown, *_ = (await operations.preview_operation(BulkOperationKind.MOVE, params)).warnings
         assert refused == (
             "CAA records don't let 'second' issue for 1.example, so no order is placed for these names: "
             'CAA 0 issue "first.test" at 1.example is for a different CA; '
