@@ -285,6 +285,12 @@ class IssuanceAttemptLog:
         """As the leader, delete the attempts at a certificate. Raises NotLeader, NoQuorum."""
         self._entries.remove(id.key)
 
+    def copy_attempts(self, old_id: CertificateId, new_id: CertificateId) -> None:
+        """As the leader, copy a certificate's attempts to its new ID. Raises NotLeader, NoQuorum."""
+        attempts = self._entries.get(old_id.key)
+        if attempts:
+            self._entries.put(new_id.key, attempts)
+
     def has_failed_request(self, id: CertificateId) -> bool:
         """Return True if the latest attempt is a failed request to create or edit the certificate."""
         return _is_failed_request(self.get_unsuccessful_attempt(id.key) or {})

@@ -241,6 +241,8 @@ class CertificateMoves:
                     await store.write(
                         detach_from_storage_path(attrs.evolve(stored, certificate=moved)), expected=version
                     )
+                    if new_id.owner == old_id.owner:
+                        self.issuing.attempts.copy_attempts(old_id, new_id)
                 else:
                     moved = existing.certificate
                     store.publish(existing)
