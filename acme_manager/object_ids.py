@@ -1,4 +1,4 @@
-"""Shortens the IDs of objects for messages, which don't name an owner that nobody has chosen."""
+"""The parts of object IDs that nobody has chosen: the default owner, which messages omit, and default names."""
 
 from __future__ import annotations
 
@@ -23,3 +23,8 @@ def strip_default_owner(object_id: str) -> str:
 def append_owner(subject: str, owner: str) -> str:
     """Return `SUBJECT of OWNER`, or only the subject for the owner `default`."""
     return subject if owner == DEFAULT_OWNER else f"{subject} of {owner}"
+
+
+def name_after_domain(domain: str) -> str:
+    """Return the name that an unnamed certificate gets with a new primary domain, which its old ID can't have."""
+    return domain.lower().replace("*", "wildcard")

@@ -50,6 +50,7 @@ class CertificateUpdateParams:
     """A certificate's ID, and all names that the certificate would have.
 
     - `issuer`: the new issuer, if the update changes the issuer.
+    - `move_to`: the update's `move_to`, if any.
     - `key_type` or `csr`: the new value, if the update changes the key.
     - `reuse_key`: the new value, if the update changes this setting.
     - `revocation_reason`: set this if the update revokes the old certificate.
@@ -58,6 +59,7 @@ class CertificateUpdateParams:
     id: str = ""
     names: tuple[str, ...] = ()
     issuer: str = ""
+    move_to: str = ""
     key_type: str = ""
     csr: str = limited_text_field(MAX_CSR_BYTES, converter=normalize_pasted_csr)
     reuse_key: bool | None = None
@@ -208,6 +210,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         viewer.read_access,
         names=update.names,
         issuer=update.issuer,
+        move_to=update.move_to,
         key_type=parse_key_type(update.key_type) if update.key_type else "",
         csr=update.csr,
         reuse_key=update.reuse_key,

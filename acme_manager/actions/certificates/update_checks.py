@@ -2,35 +2,50 @@
 
 from __future__ import annotations
 
+import attrs
+
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import AcmeManagerError
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 
 
-async def check_update(caller: Token, params: CertificateParams) -> list[PreflightResult]:
-    """Return the results of all checks; none if the edit needs no order. Raises the edit's validation errors."""
-    if not await _needs_order(caller, params):
+async def check_update(
+    caller: Token, params: CertificateParams, current: Certificate | None = None
+) -> list[PreflightResult]:
+    """Return the results of all checks; none if the edit needs no order. Raises the edit's validation errors.
+
+    Pass `current` if the certificate may not have the name in `params` yet.
+    """
+    ordered = await _plan_order(caller, params, current)
+    if ordered is None:
         return []
-    results = await current_services().preflight.check_request(caller, params)
+    results = await current_services().preflight.check_request(caller, attrs.evolve(params, move_to=ordered.moved_to))
     # The advice about an existing certificate applies only to a new request.
     return [result for result in results if not (result.check == "certificate" and result.ok)]
 
 
-async def find_update_blockers(caller: Token, params: CertificateParams) -> list[PreflightResult]:
-    """Return why the CA would refuse an edit's order. Raises the edit's validation errors."""
-    if not await _needs_order(caller, params):
+async def find_update_blockers(
+    caller: Token, params: CertificateParams, current: Certificate | None = None
+) -> list[PreflightResult]:
+    """Like `check_update`, but return only why the CA would refuse the order."""
+    ordered = await _plan_order(caller, params, current)
+    if ordered is None:
         return []
-    actions = current_services().certificates.actions
     try:
-        actions.authorization.authorize_certificate(caller, actions.validate_update_params(caller, params))
+        current_services().certificates.actions.authorization.authorize_certificate(caller, ordered)
     except AcmeManagerError:
         return []  # the edit is refused, or waits for an approval
-    return await current_services().preflight.find_blockers(caller, params)
+    return await current_services().preflight.find_blockers(caller, attrs.evolve(params, move_to=ordered.moved_to))
 
 
-async def _needs_order(caller: Token, params: CertificateParams) -> bool:
+async def _plan_order(caller: Token, params: CertificateParams, current: Certificate | None) -> Certificate | None:
     await preparse_large_san_and_csr(params)
-    return bool(current_services().certificates.actions.find_changes_requiring_reissue(caller, params))
+    actions = current_services().certificates.actions
+    if not actions.find_changes_requiring_reissue(caller, params, current):
+        return None
+    if current is None:
+        return actions.validate_update_params(caller, params)
+    return actions.validate_changes(caller, params, current)

@@ -16,12 +16,14 @@ from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import (
+    CertificateNotFound,
     CertificateRef,
     certificate_argument,
     find_certificate,
     find_certificate_or_order,
     format_certificate_command,
 )
+from acme_manager.admin_cli.commands.certificate_rename import preview_rename, rename_for_update
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,
@@ -37,7 +39,7 @@ from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.admin_cli.durations import DAYS, convert_day_range
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
-from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, describe_impact
+from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, describe_impact, is_noteworthy
 from acme_manager.admin_cli.labels import edit_labels, split_labels
 from acme_manager.admin_cli.object_names import format_id, split_owner, split_owner_of_address
 from acme_manager.admin_cli.options import (
@@ -61,6 +63,7 @@ from acme_manager.admin_cli.preflight import print_findings
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
 from acme_manager.admin_cli.x509 import check_csr
+from acme_manager.object_ids import name_after_domain
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
 _MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
@@ -194,7 +197,9 @@ def request_certificate(
 @list_option("--domain", "domains", metavar="DOMAIN", help="The complete new list of names, the primary name first.")
 @list_option("--add-domain", "added_domains", metavar="DOMAIN", help="Add this name, and keep the other names.")
 @list_option("--remove-domain", "removed_domains", metavar="DOMAIN", help="Remove this name.")
-@click.option("--new-issuer", metavar="ISSUER", help="Order from another CA. Only for a certificate with a name.")
+@click.option(
+    "--new-issuer", metavar="ISSUER", help="Move to another CA. Without other changes, --issuer does the same."
+)
 @_setting_options
 @list_option("--add-label", "added_labels", metavar="KEY=VALUE", help="Set this label, and keep the other labels.")
 @list_option("--remove-label", "removed_labels", metavar="KEY", help="Remove this label.")
@@ -210,28 +215,28 @@ def update_certificate(
     """Change the names or settings of a certificate.
 
     Settings that you omit stay as they are. The server orders a new certificate, unless only labels or renewal
-    settings change. --domain and --label replace the whole current list.
+    settings change. --domain and --label replace the whole current list. If the primary domain of a certificate
+    without a name changes, the new domain becomes its name.
 
     An order gets the same checks as a new request. With --dry-run, the exit code is 4 if a check fails.
     """
     _reject_dry_run_without_checks(dry_run=session.is_dry_run, skip_checks=options["skip_checks"])
     client = session.client
-    reference = find_certificate(client, certificate, owner, issuer)
+    reference, new_issuer = _select_certificate_and_new_issuer(client, certificate, owner, issuer, options)
     stored = client.get("/certificate/metadata", reference.query)
     if not stored:
         raise CliError(f"the certificate {reference.label} does not exist")
-    changes = _encode_settings({**options, "issuer": options["new_issuer"]})
+    changes = _encode_settings(options) | _encode_issuer_change(stored[0], new_issuer)
     changes.update(_encode_label_changes(stored[0].get("labels", ""), options))
     changes.update(_encode_name_changes(client, reference, stored[0], options))
     cleared = {name.replace("-", "_") for name in options["clear"]}
     if not changes and not cleared:
         raise InvalidInput("no change was given", "Run 'acme-manager certificate update --help' to see the settings.")
-    if not reference.name and CertificateRef.from_json({**stored[0], **changes}) != reference:
-        raise InvalidInput(
-            f"{reference.label} has no name, so its issuer and primary domain can't change",
-            f"Keep {reference.domain} as the first domain, or name the certificate first: "
-            + format_certificate_command("rename", reference.id, "NAME"),
-        )
+    target = _choose_id_after_update(client, reference, stored[0], changes)
+    rename_impacts = []
+    if target != reference:
+        changes["name"] = target.name
+        rename_impacts.append(preview_rename(client, reference, target))
     if "dns_challenge" in changes or "http_challenge" in changes:
         cleared |= {"dns_challenge", "http_challenge"}
     if "csr" in changes:
@@ -239,30 +244,39 @@ def update_certificate(
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
     differences = _describe_differences(stored[0], {**dict.fromkeys(cleared), **changes})
     impacts = []
-    analyzed_fields = {"issuer", "domain", "san", "key_type", "csr", "reuse_key"}
+    analyzed_fields = {"issuer", "move_to", "domain", "san", "key_type", "csr", "reuse_key"}
     if options["revoke_old"] or not analyzed_fields.isdisjoint({*changes, *cleared}):
         update = _describe_update(
             reference, {"domain": stored[0]["domain"], **current_settings, **changes}, revoke=options["revoke_old"]
         )
-        if "issuer" in changes:
-            update["issuer"] = changes["issuer"]
+        update |= {field: changes[field] for field in ("issuer", "move_to") if field in changes}
         impacts = request_impacts(session, client, "update", certificate_updates=[update])
     if not stored[0].get("imported"):
         _warn_about_zero_renewal_days(changes)
     body = {**current_settings, **changes, "revoke": options["revoke_old"]}
-    _check_and_confirm_update(session, reference, body, options, differences=differences, impacts=impacts)
-    with _follow_order(session, client, reference):
+    _check_and_confirm_update(
+        session, reference, body, options, differences=differences, impacts=impacts, rename_impacts=rename_impacts
+    )
+    with (
+        rename_for_update(client, reference, target, str(stored[0].get("updated_at", 0))) as version,
+        _follow_order(session, client, target),
+    ):
         response = client.request(
             "PUT",
             "/certificate",
             query={"owner": reference.owner, "queue": True, "purpose": purpose},
             body=body,
-            headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
+            headers={"If-Match": f'"{version}"'},
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
+        )
+    if "move_to" in body and response.status == HTTPStatus.OK and _get_next_issuer(response.json()) != body["move_to"]:
+        raise CliError(
+            f"{target.label} was not moved, because the server runs an older release",
+            "Upgrade all nodes, or use 'acme-manager operation move'.",
         )
     exit_code = _print_order_result(session, response, "Updated")
     if "impact" in response.json():
-        undo = format_certificate_command("update", reference.id, "--add-domain", "DOMAIN")
+        undo = format_certificate_command("update", target.id, "--add-domain", "DOMAIN")
         print_note(f"Warning: names were removed from a certificate in use. To add a name again: {undo}", "yellow")
     return exit_code
 
@@ -333,8 +347,69 @@ def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
     session.print_result({"id": reference.id}, f"Cancelled the order of {reference.label}.")
 
 
+def _select_certificate_and_new_issuer(
+    client: ApiClient, certificate: str, owner: str | None, issuer: str | None, options: dict[str, Any]
+) -> tuple[CertificateRef, str | None]:
+    """Return the certificate to update, and its new issuer. With other changes, --issuer selects the certificate."""
+    settings = omit_unset(options).keys() - {"yes", "skip_checks", "revoke_old", "clear"}
+    if not (settings or options["revoke_old"] or options["clear"]):
+        return find_certificate(client, certificate, owner, None), issuer
+    try:
+        return find_certificate(client, certificate, owner, issuer), options["new_issuer"]
+    except CertificateNotFound:
+        if not issuer:
+            raise
+    reference = find_certificate(client, certificate, owner, None)
+    raise CertificateNotFound(
+        f"{reference.label} is not from the issuer '{issuer}'", f"To move the certificate, use --new-issuer {issuer}."
+    )
+
+
+def _get_next_issuer(certificate: JsonObject) -> str:
+    return str(certificate.get("moved_to") or certificate["issuer"])
+
+
+def _encode_issuer_change(stored: JsonObject, issuer: str | None) -> JsonObject:
+    """Return the request field for a new issuer. Only a move keeps an ID without a name, or undoes an earlier move."""
+    if issuer is None:
+        return {}
+    if not issuer:
+        raise InvalidInput("the new issuer is empty", "Give a value, or omit the option.")
+    if issuer == stored["issuer"]:
+        needs_move = bool(stored.get("moved_to")) and not (stored.get("imported") or issuer == "imported")
+    else:
+        needs_move = not stored.get("name")
+    return {"move_to": issuer} if needs_move else {"issuer": issuer}
+
+
+def _choose_id_after_update(
+    client: ApiClient, reference: CertificateRef, stored: JsonObject, changes: JsonObject
+) -> CertificateRef:
+    """Return an ID with a name, if the update changes the primary domain in the ID. Raises InvalidInput."""
+    domain = changes.get("domain", stored["domain"]).lower().removesuffix(".")
+    spellings = {domain}
+    with suppress(UnicodeError):
+        spellings.add(domain.encode("idna").decode())
+    if reference.name or stored["domain"].lower().removesuffix(".") in spellings:
+        return reference
+    if not domain or "/" in domain:
+        advice = f"Give a DNS name or an IP address instead of '{domain}'."
+    elif stored.get("imported"):
+        advice = "Import a certificate for the new domain."
+    elif stored.get("csr"):
+        advice = "Change the domain in the configuration of the agent or script that has the key."
+    elif not client.is_admin:
+        advice = "Use an admin API key, or request a new certificate."
+    else:
+        return CertificateRef(reference.owner, name=name_after_domain(domain))
+    raise InvalidInput(f"the primary domain of {reference.label} can't change", advice)
+
+
 def _describe_differences(current: JsonObject, changes: JsonObject) -> list[str]:
     """Return one line for each changed setting, with a placeholder for the text of a CSR."""
+    if "move_to" in changes:
+        current = {**current, "issuer": _get_next_issuer(current)}
+        changes = {"issuer" if field == "move_to" else field: value for field, value in changes.items()}
     if changes.get("csr"):
         changes = {**changes, "csr": "(a CSR)" if changes["csr"] == current.get("csr") else "(a new CSR)"}
     if current.get("csr"):
@@ -484,9 +559,12 @@ def _check_and_confirm_update(
     *,
     differences: list[str],
     impacts: list[JsonObject],
+    rename_impacts: list[JsonObject],
 ) -> None:
     """Return if the update may be sent. A dry run ends the command here. Raises CliError."""
-    findings = _check_update(session, reference, body)
+    findings = _check_update(session, reference, {**body, "moved_from": reference.id} if rename_impacts else body)
+    rename_losses = list(filter(is_noteworthy, rename_impacts))
+    impacts = [*impacts, *rename_losses]
     action = f"Update {reference.label}"
     warning = ""
     if options["revoke_old"]:
@@ -494,7 +572,7 @@ def _check_and_confirm_update(
         warning = IRREVERSIBLE
     end_if_dry_run(session, action, warning=warning, objects=differences, impacts=impacts, findings=findings)
     _report_blockers(findings, stop=can_prompt() and not options["skip_checks"])
-    if options["revoke_old"]:
+    if options["revoke_old"] or rename_losses:
         confirm_action(session, action, yes=options["yes"], warning=warning, objects=differences, impacts=impacts)
     else:
         confirm_update(session, action, yes=options["yes"], objects=differences, impacts=impacts)
@@ -511,6 +589,8 @@ def _check_update(session: Session, reference: CertificateRef, body: JsonObject)
                 body={**body, "blockers_only": not session.is_dry_run},
             )
     except ApiError as error:
+        if "moved_from" in body:
+            raise  # before the rename
         if not session.is_dry_run:
             return []  # the update itself reports the error, and records it in the audit log
         if error.status not in {*_MISSING_ROUTE_STATUSES, HTTPStatus.FORBIDDEN}:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import click
 
+from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import (
     CertificateRef,
@@ -14,8 +17,9 @@ from acme_manager.admin_cli.commands.certificate_lookup import (
     format_certificate_command,
 )
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
-from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.impact import is_noteworthy
+from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.session import Session
 
 
@@ -41,11 +45,39 @@ def rename_certificate(session: Session, /, new_name: str | None, no_name: bool,
     if not stored:
         raise CliError(f"the certificate {current.label} does not exist")
     renamed = CertificateRef.from_json({**stored[0], "name": name})
-    body = {"id": current.id, "new_id": renamed.id}
-    impact = client.request("POST", "/certificate/rename", body={**body, "preview": True}).json()["impact"]
+    impact = preview_rename(client, current, renamed)
     is_harmless = not (is_noteworthy(impact) or impact.get("usage_unknown"))
     confirm_action(session, f"Rename {current.label} to {renamed.label}", yes=yes or is_harmless, impacts=[impact])
-    headers = {"If-Match": f'"{stored[0].get("updated_at", 0)}"'}
-    result = client.request("POST", "/certificate/rename", body=body, headers=headers).json()
+    result = _send_rename(client, current, renamed, str(stored[0].get("updated_at", 0)))
     undo = format_certificate_command("rename", renamed.id, current.name or "--no-name")
     session.print_result(result, f"Renamed {current.label} to {renamed.label}. To undo, run: {undo}")
+
+
+def preview_rename(client: ApiClient, current: CertificateRef, renamed: CertificateRef) -> JsonObject:
+    """Return the impact of a rename. Raises ApiError if the server would refuse the rename."""
+    body = {"id": current.id, "new_id": renamed.id, "preview": True}
+    return dict(client.request("POST", "/certificate/rename", body=body).json()["impact"])
+
+
+@contextmanager
+def rename_for_update(
+    client: ApiClient, current: CertificateRef, target: CertificateRef, version: str
+) -> Iterator[str]:
+    """Give a certificate the ID that an update needs, and yield its version. A failed update undoes the rename."""
+    if target == current:
+        yield version
+        return
+    version = _send_rename(client, current, target, version)["version"]
+    try:
+        yield version
+    except ApiError:
+        try:
+            _send_rename(client, target, current, version)
+        except CliError:
+            print_note(f"Warning: {current.label} keeps its new name {target.label}.", "yellow")
+        raise
+
+
+def _send_rename(client: ApiClient, current: CertificateRef, renamed: CertificateRef, version: str) -> JsonObject:
+    body = {"id": current.id, "new_id": renamed.id}
+    return dict(client.request("POST", "/certificate/rename", body=body, headers={"If-Match": f'"{version}"'}).json())

@@ -45,7 +45,7 @@ async def update_revokes_by_default(caller: Token, params: CertificateParams) ->
     waits_for_import = current_services().issuers.is_manual(requested.next_issuer)
     if waits_for_import or not _applies_to_certificate(current):
         return False
-    if not changes.fields_requiring_reissue(current, requested):
+    if not changes.fields_requiring_reissue(current, requested, params.move_to):
         return False
     _reject_misplaced_revoke(sent_fields)
     return True

@@ -104,18 +104,21 @@ from acme_manager.services.certificate_store.versions import CertificateVersion
 from acme_manager.services.impact.model import Impact
 from acme_manager.services.impact.updates import analyze_finished_renewal, report_dropped_names
 from acme_manager.services.orders.manual import CsrStillPending
+from acme_manager.services.preflight.validation import reject_move_outside_update
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 
 
 @attrs.frozen(kw_only=True)
 class UpdateCheckParams(CertificateParams):
-    """The body of PUT `/api/v1/certificate`, with one more field.
+    """The body of PUT `/api/v1/certificate`, with two more fields.
 
     - `blockers_only`: report only the DNS faults that would make the CA refuse the order, which is faster.
+    - `moved_from`: the current ID of a certificate that will be renamed to `name` before the update.
     """
 
     blockers_only: bool = False
+    moved_from: str = ""
 
 
 P = TypeVar(
@@ -705,6 +708,7 @@ async def check_certificate() -> Response:
     zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
     """
     _, caller, params = await _authorize_and_read_new_request()
+    reject_move_outside_update(params)
     findings = await current_services().preflight.check_request(caller, params)
     for key in filter(None, current_request().ignored_fields.split(", ")):
         suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))
@@ -740,7 +744,12 @@ async def check_certificate_update() -> Response:
     """
     _, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
     run_checks = find_update_blockers if params.blockers_only else check_update
-    return _build_check_report(await run_checks(caller, params))
+    current = None
+    if params.moved_from:
+        current = current_services().certificates.actions.get_for_change(
+            CertificateId.from_key(params.moved_from), caller
+        )
+    return _build_check_report(await run_checks(caller, params, current))
 
 
 @check_routes.post("/prepare")
@@ -758,6 +767,7 @@ async def prepare_certificate_request() -> Response:
     Changes nothing: send the chosen values with the request. Requires the scope `create`.
     """
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    reject_move_outside_update(params)
     params, notes = await complete_request(viewer, caller, params)
     blockers = await find_order_blockers(caller, params)
     return json_response(

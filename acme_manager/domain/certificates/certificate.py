@@ -237,6 +237,7 @@ class CertificateParams:
     - `labels`: `key=value,key2=value2`.
     - `profile`: one of the CA's certificate profiles.
     - `renewal_note`: for the reminders about an imported certificate. A PUT without this field keeps the note.
+    - `move_to`: with PUT, order this version and all renewals from another issuer. The ID and `issuer` stay the same.
     - `revoke`, `reason`: with PUT, revoke the old certificate after the new certificate is stored. `reason` is an RFC
       5280 revocation reason, by name or number; the default is `superseded`. With the server setting
       `common.revoke_by_default`, a PUT that reissues the certificate revokes unless `revoke` is false.
@@ -261,6 +262,7 @@ class CertificateParams:
     profile: str = ""
     reuse_key: bool | None = None  # None: as stored, so that clients that don't know the field don't reset it
     renewal_note: str | None = None  # None: as stored
+    move_to: str = ""  # PUT: the issuer for this order and for renewals; empty: as stored
 
 
 class FieldChangeEffect(enum.Enum):

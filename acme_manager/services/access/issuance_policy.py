@@ -79,11 +79,15 @@ class CertificateAuthorizer:
 
     def authorize_new_issuer(self, caller: Token, ordered: Certificate) -> None:
         """Like `authorize_certificate`, for an existing certificate that gets all of its names from another issuer."""
+        self.check_limits_of_new_issuer(caller, ordered)
+        self.approvals.require_approval(ordered, requester=caller)
+
+    def check_limits_of_new_issuer(self, caller: Token, ordered: Certificate) -> None:
+        """Check all rules of `authorize_new_issuer` except protected names. Raises NameNotAllowed."""
         check_token_restrictions(caller, ordered.issuer, ordered.identifiers)
         self._check_teams_readable(ordered, ordered.issuer, ordered.identifiers)
         self._check_issuer_allowed(caller, ordered.owner, ordered.issuer)
         self._check_team_names(ordered.owner, ordered.issuer, ordered.identifiers)
-        self.approvals.require_approval(ordered, requester=caller)
 
     def check_limits(self, caller: Token, requested: Certificate, *, move_to: str = "") -> str:
         """Check all rules of `authorize_certificate` except protected names. Raises NameNotAllowed.

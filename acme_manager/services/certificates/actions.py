@@ -30,6 +30,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.labels import apply_label_changes
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REQUEST_REASON, REQUESTED_RENEWAL_REASON_PREFIX
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
 from acme_manager.domain.orders.causes import (
@@ -67,6 +68,7 @@ from acme_manager.services.preflight.validation import (
     check_csr_has_new_key,
     check_token_may_modify,
     preparse_large_san_and_csr,
+    reject_move_outside_update,
 )
 from acme_manager.services.runtime.jobs import CertificateJobSpec, Job
 from acme_manager.util.concurrency import CooperativeIterator
@@ -205,6 +207,7 @@ class CertificateService(CertificateReader):
     def validate_request_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate the request for a new certificate, and return the certificate. Team limits are not checked."""
         self._state.require_loaded()
+        reject_move_outside_update(params)
         if params.labels.count(",") >= MAX_LABELS_PER_CERTIFICATE:
             # A client that resends the labels from an earlier release needs the conflict, to continue with an update.
             self._reject_existing_certificate(caller, certificate_id_from_params(caller, params))
@@ -294,7 +297,7 @@ class CertificateService(CertificateReader):
                 "'reason' applies only when the certificate is revoked: set 'revoke' to true, or remove 'reason'",
                 "reason",
             )
-        if not changes.fields_requiring_reissue(current, requested):
+        if not changes.fields_requiring_reissue(current, requested, params.move_to):
             # Agents with `revoke_on_update` also set `revoke` when only labels change, but mean only a reissue.
             unchanged = not any(changes.iter_changed_fields(current, requested))
             revoke_reason = _choose_revocation_reason(None, revoke=params.revoke and unchanged, reason=reason)
@@ -307,7 +310,11 @@ class CertificateService(CertificateReader):
                 runs_concurrently=revoke_reason is None,
             )
         _reject_acme_client_certificate(current)
-        self.authorization.authorize_certificate(caller, requested, request_approval=True)
+        if changes.is_move(current, params.move_to):
+            self.authorization.check_limits(caller, requested, move_to=params.move_to)
+            self.authorization.authorize_new_issuer(caller, replace(requested, issuer=params.move_to))
+        else:
+            self.authorization.authorize_certificate(caller, requested, request_approval=True)
         requirements = self._state.bulk_requirements_for(current)
         requested = changes.apply_required_key_type(requested, current, requirements)
         check_csr_has_new_key(requirements, requested, current, reason)
@@ -317,13 +324,22 @@ class CertificateService(CertificateReader):
         )
         return attrs.evolve(self.build_order_work(caller, requested, revoke=revoke_reason), supersedes=True)
 
-    def find_changes_requiring_reissue(self, caller: Token, params: CertificateParams) -> Sequence[str]:
+    def find_changes_requiring_reissue(
+        self, caller: Token, params: CertificateParams, current: Certificate | None = None
+    ) -> Sequence[str]:
         """Return the changed fields that require the certificate to be reissued; none if only metadata changes.
+
+        Pass `current` if the certificate may not have the name in `params` yet.
 
         Raises InvalidRequest, NameNotAllowed, CertificateNotFound.
         """
-        requested = self.validate_update_params(caller, params)
-        return changes.fields_requiring_reissue(self.get_for_change(requested.id, caller), requested)
+        if current is None:
+            requested = self.validate_update_params(caller, params)
+            current = self.get_for_change(requested.id, caller)
+        else:
+            requested = self.validate_changes(caller, params, current)
+            check_token_may_modify(caller, current)
+        return changes.fields_requiring_reissue(current, requested, params.move_to)
 
     def validate_update_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate an update, and return the certificate that it requests."""
@@ -345,11 +361,34 @@ class CertificateService(CertificateReader):
             raise InvalidRequest(
                 "the domain of the server's own certificate can't be edited: change acme_server.url instead", "domain"
             )
-        return (
-            changes.apply_issuer_move(requested, stored, self._state.bulk_requirements_for(stored))
-            if stored
-            else requested
-        )
+        if stored is None:
+            return requested
+        if params.move_to and requested.issuer != stored.issuer:
+            raise InvalidRequest(
+                "'move_to' can't be combined with a new 'issuer': keep the current 'issuer'", "move_to"
+            )
+        if changes.is_move(stored, params.move_to):
+            self._check_move(stored, params.move_to)
+            self.authorization.check_limits_of_new_issuer(caller, replace(requested, issuer=params.move_to))
+            return requested.with_renewal_issuer(params.move_to)
+        return changes.apply_issuer_move(requested, stored, self._state.bulk_requirements_for(stored))
+
+    def _check_move(self, current: Certificate, issuer: str) -> None:
+        """Raise InvalidRequest unless an edit can move a certificate to another issuer."""
+        _reject_acme_client_certificate(current)
+        if self._deps.ring.get_data_format() < formats.MOVE_BY_EDIT:
+            reason = "some nodes run an older release: upgrade all nodes first"
+        elif is_server_certificate(current):
+            reason = "the server's configuration sets its issuer: change the configuration instead"
+        elif current.imported:
+            reason = "it is imported: switch to automatic renewal instead ('acme-manager certificate automate')"
+        elif self._deps.issuers.is_manual(issuer):
+            reason = "that issuer is not a CA: import the next version instead"
+        elif self._state.bulk_requirements_for(current).move_to:
+            reason = "a bulk operation is moving it: wait for the operation, or cancel the operation"
+        else:
+            return
+        raise InvalidRequest(f"{shorten_id(current.key)} can't move to '{issuer}', because {reason}", "move_to")
 
     async def renew_for_caller(
         self, caller: Token, params: RenewParams, *, versions: Container[str] | None = None, allow_in_use: bool = False

@@ -45,7 +45,7 @@ from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.orders import changes
 from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
-from acme_manager.services.preflight.validation import check_token_may_modify
+from acme_manager.services.preflight.validation import check_token_may_modify, reject_move_outside_update
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -342,6 +342,7 @@ class DeclarationChecker:
         if owner == SERVER_OWNER:
             raise InvalidRequest(f"the owner '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "owner")
         self.check_owner(owner)
+        reject_move_outside_update(params)
         if params.csr:
             raise InvalidRequest("a declared certificate can't have a CSR: the server generates its key", "csr")
         caller = self._get_caller(owner)

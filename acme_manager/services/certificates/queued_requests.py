@@ -115,7 +115,7 @@ QUEUED_REQUESTS = Declaration[QueuedRequest](
     ),
     references={
         Relation.REQUEST_EDITS_CERTIFICATE: lambda _key, queued: [queued.certificate_id.key] if queued.edited else [],
-        Relation.REQUEST_FOR_ISSUER: lambda _key, queued: [queued.params.issuer],
+        Relation.REQUEST_FOR_ISSUER: lambda _key, queued: [queued.params.move_to or queued.params.issuer],
         Relation.REQUEST_SENT_WITH_TOKEN: lambda _key, queued: [queued.caller_id],
     },
     label=lambda _key, queued: queued.certificate_id.key,
@@ -258,7 +258,9 @@ class ApprovalRequestQueue:
 
     def _is_edit_applied(self, caller: Token, queued: QueuedRequest, current: Certificate) -> bool:
         requested = self._certificates.validate_update_params(caller, queued.params)
-        return not any(changes.iter_changed_fields(current, requested))
+        return not (
+            any(changes.iter_changed_fields(current, requested)) or changes.is_move(current, queued.params.move_to)
+        )
 
     def _reauthorize_requester(self, queued: QueuedRequest) -> Token:
         """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""

@@ -40,6 +40,7 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
     csr: str,
     reuse_key: bool | None,
     revoke: RevocationReason | None,
+    move_to: str = "",
 ) -> Impact:
     """Return the impact of reissuing a certificate. Raises InvalidRequest for an unreadable CSR.
 
@@ -48,7 +49,8 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
     is not edited. If `issuer` is empty, the issuer is not edited.
     """
     is_new_issuer = bool(issuer) and (issuer != certificate.issuer or certificate.imported)
-    verdict = _check_edit(analyzer, certificate, names, issuer if is_new_issuer else certificate.next_issuer, csr)
+    ordering_issuer = issuer if is_new_issuer else certificate.next_issuer
+    verdict = _check_edit(analyzer, certificate, names, move_to or ordering_issuer, csr)
     dependents = await analyzer.list_flaw_dependents(certificate, verdict)
     warnings: list[str] = []
     if revoke is not None:

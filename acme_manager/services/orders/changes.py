@@ -23,13 +23,23 @@ from acme_manager.errors import ChangedField
 _USER_SETTABLE_FIELDS = ("domain", *REISSUE_FIELDS, "san", "key_type", *METADATA_ONLY_FIELDS)
 
 
-def fields_requiring_reissue(current: Certificate, requested: Certificate) -> Sequence[str]:
-    """Return the changed fields that require another certificate; none if only metadata changes."""
+def fields_requiring_reissue(current: Certificate, requested: Certificate, move_to: str = "") -> Sequence[str]:
+    """Return the changed fields that require another certificate; none if only metadata changes.
+
+    `move_to` is the edit's parameter. `requested.moved_to` may come from a bulk operation, which places its own order.
+    """
     fields = ["domain"] if current.identifiers[0] != requested.identifiers[0] else []
     fields += [field for field in REISSUE_FIELDS if getattr(current, field) != getattr(requested, field)]
+    if is_move(current, move_to):
+        fields.append("move_to")
     if not (current.csr or requested.csr) and _effective_key_type(current) != _effective_key_type(requested):
         fields.append("key_type")
     return fields if _has_same_names(current, requested) or "domain" in fields else [*fields, "san"]
+
+
+def is_move(current: Certificate, move_to: str) -> bool:
+    """Return True if an edit's `move_to` changes the issuer that renews a certificate."""
+    return move_to not in {"", current.next_issuer}
 
 
 def iter_changed_fields(current: Certificate, requested: Certificate) -> Iterator[ChangedField]:
@@ -101,6 +111,7 @@ def describe_update(current: Certificate, requested: Certificate) -> str:
 
 def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
     fields = {name: getattr(certificate, name) for name in REQUEST_FIELDS}
+    fields["issuer"] = certificate.next_issuer
     names = split_comma_list(f"{fields.pop('domain')},{fields.pop('san')}")
     labels = fields.pop("labels").split(",")
     days = fields.pop("days")

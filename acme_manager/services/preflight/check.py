@@ -176,7 +176,7 @@ class PreflightChecker:
             return too_large
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller, params)
-        issuer = IssuerMetadataCache(self.deps.issuers, params.issuer)
+        issuer = IssuerMetadataCache(self.deps.issuers, params.move_to or params.issuer)
         results_by_check = await map_concurrently(
             partial(_run_check_with_timeout, self.deps.ring.name), self._list_async_checks(request, issuer)
         )
@@ -216,13 +216,14 @@ class PreflightChecker:
 
         Port 80 is not probed, because the CA takes another network path.
         """
-        config = self.deps.context.settings.issuers.get(params.issuer)
-        if config is None or self.deps.issuers.is_private_ca(params.issuer):
+        request = PreflightRequest.from_params(caller, params).at_ordering_issuer()
+        config = self.deps.context.settings.issuers.get(request.params.issuer)
+        if config is None or self.deps.issuers.is_private_ca(request.params.issuer):
             return []
         checks = {"challenge", DNS_PERSIST_01_TYPE, "dnssec"}
         if not config.fallback:  # the CAA records may allow a fallback CA
             checks.add("caa")
-        results = await self._run_order_checks(PreflightRequest.from_params(caller, params), checks, may_probe=False)
+        results = await self._run_order_checks(request, checks, may_probe=False)
         return [result for result in results if result.ok is False]
 
     async def prefers_dns_challenge(self, caller: Token, params: CertificateParams) -> bool:
@@ -285,9 +286,10 @@ class PreflightChecker:
     def _list_async_checks(self, request: PreflightRequest, issuer: IssuerMetadataCache) -> list[NamedCheck]:
         existing = self.deps.state.certificates.get(request.certificate.id.key)
         hidden = existing is not None and not request.caller.read_access.covers(existing)
+        order = request.at_ordering_issuer()
         return [
-            *self._list_order_checks(request, issuer, may_probe=not self._is_unauthorized(request)),
-            ("budget", partial(self._check_rate_limits, request, None if hidden else existing, request.certificate)),
+            *self._list_order_checks(order, issuer, may_probe=not self._is_unauthorized(request)),
+            ("budget", partial(self._check_rate_limits, order, None if hidden else existing, request.certificate)),
             ("certificate", partial(self._check_existing_certificate, request, existing)),
             ("operation", partial(self._check_no_operation_in_progress, request)),
             ("names", partial(self._check_names_shared_with_other_owners, request)),

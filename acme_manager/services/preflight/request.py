@@ -88,6 +88,13 @@ class PreflightRequest(msgspec.Struct, frozen=True, kw_only=True):
         )
         return cls(caller=caller, params=params, names=tuple(names), name_errors=tuple(errors), certificate=certificate)
 
+    def at_ordering_issuer(self) -> PreflightRequest:
+        """Return the request with the issuer that gets the order, which differs from the ID's issuer in a move."""
+        issuer = self.params.move_to or self.params.issuer
+        return replace(
+            self, params=attrs.evolve(self.params, issuer=issuer), certificate=replace(self.certificate, issuer=issuer)
+        )
+
 
 def check_names_valid(request: PreflightRequest) -> list[PreflightResult]:
     """Check that the names are valid."""

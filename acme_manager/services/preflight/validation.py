@@ -90,6 +90,7 @@ def check_certificate_params(
         )
     errors = ValidationErrorCollector()
     ordering_issuer = stored.next_issuer if stored and stored.issuer == params.issuer else params.issuer
+    ordering_issuer = params.move_to or ordering_issuer
     errors.run_and_collect(issuers.get, ordering_issuer)
     errors.run_and_collect(check_certificate_name, params.name)
     domain = errors.run_and_collect(parse_identifier, params.domain)
@@ -123,6 +124,12 @@ def check_certificate_params(
     reject_installed_certificate(caller, requested.key)
     check_token_restrictions(caller, params.issuer, requested.identifiers)
     return requested
+
+
+def reject_move_outside_update(params: CertificateParams) -> None:
+    """Raise InvalidRequest if a new request or a declaration has `move_to`."""
+    if params.move_to:
+        raise InvalidRequest("'move_to' applies only to an update: remove the field, and set 'issuer'", "move_to")
 
 
 def check_token_may_modify(caller: Token, existing: Certificate) -> None:

@@ -56,10 +56,12 @@ from acme_manager.web.rendering.page import (
 
 FIELD_LABELS: Mapping[str, str] = {
     "domain": "Domain",
+    "new_domain": "Domain",
     "san": "Additional domains (SANs)",
     "issuer": "Issuer",
     "client_issuer": "Private CA",
     "new_issuer": "Issuer",
+    "move_to": "Issuer",
     "owner": "Owner",
     "csr": "CSR",
     "key_type": "Key type",
@@ -103,6 +105,7 @@ def parse_certificate_form(form: Form, current: Certificate | None = None) -> Ce
                 "dns_challenge": dns,
                 "http_challenge": http,
                 **_parse_key_fields(form, current),
+                "move_to": form["move_to"] if current else "",
                 "revoke": form.is_checked("revoke"),
                 "reason": form["reason"] if form.is_checked("revoke") else "",
             }

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 import attrs
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.owners import check_new_owner
@@ -40,7 +41,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
-from acme_manager.domain.certificates.names import derive_certificate_name
+from acme_manager.domain.certificates.names import derive_certificate_name, normalize_name
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.condition import ConditionRemedy
 from acme_manager.domain.request_bodies import PreflightResult, parse_revocation_reason
@@ -51,6 +52,7 @@ from acme_manager.errors import (
     InvalidRequest,
 )
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.object_ids import name_after_domain
 from acme_manager.services.access.host_access import HostToken
 from acme_manager.services.catalogue.host_queries import DeploymentPage
 from acme_manager.services.certificate_store.archive import (
@@ -93,6 +95,8 @@ _REQUEST_TEMPLATE = "certificates/request.html"
 _UPDATE_TEMPLATE = "certificates/edit.html"
 _REQUEST_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "san": "domain"}  # one field for all names
 _CLIENT_FIELD_ALIASES = {**_REQUEST_FIELD_ALIASES, "issuer": "client_issuer"}
+_UPDATE_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "name": "new_name"}
+_UNNAMED_FIELD_ALIASES = {**_UPDATE_FIELD_ALIASES, "domain": "new_domain", "issuer": "move_to"}
 _MAX_LISTED_HOSTS = 50  # on the page that confirms a revocation or deletion
 
 
@@ -362,34 +366,65 @@ async def show_update_certificate_form(viewer: Viewer, form: Form, error: BaseEx
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     if error is None and "basis" not in form.fields:
         form = certificate_to_form(certificate)
-    form = rebase_form(form, build_certificate_baseline_form(certificate), error)
+    form = rebase_form(form, _build_update_baseline_form(certificate), error)
     context = await _build_update_form_context(viewer, form, certificate)
     context["unconfirmed"] = get_unconfirmed_impact(error)
     if isinstance(error, OrderBlocked):
         context |= {"preflight_results": error.blockers, "is_blocked": True}
-    return await render_certificate_form(_UPDATE_TEMPLATE, viewer, certificate_to_json(certificate), error, **context)
+    aliases = _UPDATE_FIELD_ALIASES if certificate.name else _UNNAMED_FIELD_ALIASES
+    return await render_certificate_form(
+        _UPDATE_TEMPLATE, viewer, certificate_to_json(certificate), error, field_aliases=aliases, **context
+    )
+
+
+def _build_update_baseline_form(certificate: Certificate) -> Form:
+    if _changes_issuer_by_move(certificate):
+        return build_certificate_baseline_form(certificate, move_to=certificate.next_issuer)
+    return build_certificate_baseline_form(certificate)
+
+
+def _changes_issuer_by_move(certificate: Certificate) -> bool:
+    """Return True if `issuer` must stay: it is part of the ID, or hosts and tokens still know it after a move."""
+    return not certificate.imported and (not certificate.name or bool(certificate.moved_to))
 
 
 @show_update_certificate_form.on_submit("certificate.update")
 async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
-    check_no_concurrent_edit(form, build_certificate_baseline_form(certificate))
-    params = _parse_update_form(await _preselect_challenge_for_update(viewer, form, certificate), certificate)
+    check_no_concurrent_edit(form, _build_update_baseline_form(certificate))
+    requested = await _preselect_challenge_for_update(viewer, _apply_new_identity(form, certificate), certificate)
+    params = _parse_update_form(requested, certificate)
     caller = viewer.get_acting_token(certificate.owner)
     await preparse_large_san_and_csr(params)
-    reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params)
-    if "new_name" in form.fields and form["new_name"] != certificate.name.strip():
-        if reissue_fields or params.revoke:
-            raise InvalidRequest(
-                "save the new name first, and then the changes that need a new certificate", "new_name"
-            )
+    reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params, certificate)
+    is_renamed = params.name != certificate.name
+    if is_renamed and not (reissue_fields or params.revoke):
         return await _update_and_rename(viewer, form, certificate, params)
-    if reissue_fields:
-        blockers = [] if form.is_checked("skip_checks") else await find_update_blockers(caller, params)
+    if is_renamed and not params.name:
+        raise InvalidRequest("save the changes that need a new certificate first, and then remove the name", "new_name")
+    if reissue_fields or is_renamed:
+        impact = await _analyze_update(viewer, certificate, params)
+        blockers = [] if form.is_checked("skip_checks") else await find_update_blockers(caller, params, certificate)
         if blockers:
             raise OrderBlocked(blockers)
-        require_confirmed_impact(form, await _analyze_update(viewer, certificate, params))
+        require_confirmed_impact(form, impact)
+    if not is_renamed:
+        return await _begin_update(viewer, form, certificate, params, reissue_fields)
+    renamed = await rename_with_audit(certificate.id, replace(certificate.id, name=params.name), {certificate.version})
+    try:
+        audit_and_require_scope(viewer, renamed.id, Scope.UPDATE)
+        return await _begin_update(viewer, form, renamed, params, reissue_fields)
+    except AcmeManagerError:
+        with suppress(AcmeManagerError):  # the form shows why the update was refused
+            await rename_with_audit(renamed.id, certificate.id, {renamed.version})
+        raise
+
+
+async def _begin_update(
+    viewer: Viewer, form: Form, certificate: Certificate, params: CertificateParams, reissue_fields: Sequence[str]
+) -> Response:
+    caller = viewer.get_acting_token(certificate.owner)
     purpose = parse_approval_purpose(form)
     try:
         certificate_id = await current_services().certificates.actions.begin_update(
@@ -404,13 +439,9 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
 
 async def _update_and_rename(viewer: Viewer, form: Form, current: Certificate, params: CertificateParams) -> Response:
     """Save the settings that need no order, and then the new name. An invalid name changes nothing."""
-    viewer.require_admin()
-    new_id = CertificateId(current.owner, current.issuer, current.domain, form["new_name"])
-    try:
-        _, impact = await preview_rename(current.id, new_id, None)
-    except (InvalidRequest, Conflict) as error:
-        raise InvalidRequest(str(error), "new_name") from error
-    require_confirmed_impact(form, impact)
+    require_confirmed_impact(form, await _analyze_rename(viewer, current, params.name))
+    new_id = replace(current.id, name=params.name)
+    params = attrs.evolve(params, name=current.name)
     has_other_changes = params != _parse_update_form(certificate_to_form(current), current)
     if has_other_changes:
         updated = await current_services().certificates.actions.update(
@@ -431,13 +462,15 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     """Show the form again with a preview of the update. While the user types, the script uses only the preview."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     caller = viewer.get_acting_token(certificate.owner)
-    requested = await _preselect_challenge_for_update(viewer, form, certificate)
+    requested = await _preselect_challenge_for_update(viewer, _apply_new_identity(form, certificate), certificate)
     params = _parse_update_form(requested, certificate)
     reissue_fields = None
     impact = None
     await preparse_large_san_and_csr(params)
     with suppress(AcmeManagerError):  # the preflight check reports it
-        reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params)
+        reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(
+            caller, params, certificate
+        )
         impact = await _analyze_update(viewer, certificate, params) if reissue_fields else None
     results = (
         [] if reissue_fields == [] else await run_form_preflight(viewer, requested, certificate.owner, certificate)
@@ -449,18 +482,35 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     )
 
 
+async def _analyze_rename(viewer: Viewer, current: Certificate, name: str) -> Impact:
+    viewer.require_admin()
+    try:
+        _, impact = await preview_rename(current.id, replace(current.id, name=name), None)
+    except (InvalidRequest, Conflict) as error:
+        raise InvalidRequest(str(error), "new_name") from error
+    return impact
+
+
 async def _analyze_update(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
-    return await analyze_certificate_update(
+    impact = await analyze_certificate_update(
         current_services().impact,
         current,
         viewer.read_access,
         names=[params.domain, params.san],
         issuer=params.issuer,
+        move_to=params.move_to,
         key_type=params.key_type or DEFAULT_KEY_TYPE,
         csr=params.csr,
         reuse_key=params.reuse_key,
         revoke=parse_revocation_reason(params.reason or "superseded") if params.revoke else None,
     )
+    if params.name == current.name:
+        return impact
+    rename = await _analyze_rename(viewer, current, params.name)
+    losses = [
+        f"The name '{params.name}' affects {dependent.label}: {dependent.effect}" for dependent in rename.dependents
+    ]
+    return replace(impact, warnings=[*impact.warnings, *rename.warnings, *losses])
 
 
 async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: Certificate) -> Form:
@@ -472,12 +522,27 @@ async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: C
     return form.with_values(challenge=f"dns:{provider}") if provider else form
 
 
+def _apply_new_identity(form: Form, current: Certificate) -> Form:
+    """Return the form with the name, issuer and domain after the edit, in place of the current ID."""
+    name = form["new_name"] if "new_name" in form.fields else current.name
+    if form["move_to"] or not current.name:
+        form = form.with_values(issuer=current.issuer)
+    if not current.name:
+        form = form.with_values(domain=form["new_domain"] or current.domain)
+        domain = parse_form_domains(form)[0]
+        if normalize_name(domain) != normalize_name(current.domain):
+            name = name or name_after_domain(domain)
+    return form.with_values(name=name)
+
+
 def _parse_update_form(form: Form, current: Certificate) -> CertificateParams:
-    """Return the new parameters. The certificate keeps its identity: its name, or its issuer and domain."""
+    """Return the new parameters. An unchanged ID keeps its stored spelling."""
     params = parse_certificate_form(form, current)
-    if current.name:
-        return attrs.evolve(params, name=current.name)
-    return attrs.evolve(params, issuer=current.issuer, domain=current.domain)
+    if params.move_to == current.next_issuer:
+        params = attrs.evolve(params, move_to="")
+    if params.name == current.name.strip():
+        params = attrs.evolve(params, name=current.name)
+    return params if params.name or current.name else attrs.evolve(params, domain=current.domain)
 
 
 async def _build_update_form_context(
@@ -490,7 +555,7 @@ async def _build_update_form_context(
 ) -> dict[str, Any]:
     caller = viewer.get_acting_token(current.owner)
     choices = await current_services().certificates.request_choices.list_choices(
-        caller, any_owner=viewer.admin, current_issuer=current.issuer
+        caller, any_owner=viewer.admin, current_issuer=current.next_issuer
     )
     reissue_labels = (
         None
@@ -499,9 +564,10 @@ async def _build_update_form_context(
     )
     condition = (await current_services().catalogue.certificates.get_entry(current.id)).condition
     return build_form_fields_context(
-        form,
+        form.with_values(move_to=form["move_to"] or current.next_issuer),
         choices,
         certificate=current,
+        can_move=_changes_issuer_by_move(current),
         can_rename=viewer.admin and not (current.csr or current.acme_account or is_server_certificate(current)),
         reissue_reasons=reissue_labels,
         impact=impact,

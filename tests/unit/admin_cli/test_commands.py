@@ -58,7 +58,8 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             record = await cli.json("certificate update a.shop.example --key-type 'ECDSA P-384'")
             assert (record["key_type"], record["san"], record["labels"]) == ("ec384", "b.shop.example", "env=prod")
             assert "labels" not in await cli.json("certificate update site --clear labels")
-            assert "can't change" in await cli.text(f"certificate update {DOMAIN} --domain x.shop.example", expect=2)
+            command = f"certificate update {DOMAIN} --domain x.shop.example"
+            assert "admin API key" in await cli.text(command, SHOP, expect=2)
         with case("PEM files"):
             configure_common(cli.scene.world.services, admin_key_downloads=False)
             assert "private key is not included" in await cli.text("certificate download site")

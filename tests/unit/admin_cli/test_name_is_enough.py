@@ -262,7 +262,7 @@ async def test_edit_form_renames_without_an_order():
         await site.request("ui", DOMAIN)
         browser = await administrator(site.api)
         form = (await browser.get(EDIT_PAGE)).form("certificate-update")
-        for mistake in ({"new_name": "a/b", "labels": "a=b"}, {"new_name": "web", "san": "b.example.org"}):
+        for mistake in ({"new_name": "a/b", "labels": "a=b"}, {"new_name": "a/b", "san": "b.example.org"}):
             assert "new_name" in (await browser.submit(form, **mistake)).wrong()
         assert not site.find().labels
         assert "name=web" in (await browser.submit(form, new_name="web", labels="a=b")).goes_to

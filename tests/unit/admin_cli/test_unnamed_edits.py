@@ -1,0 +1,122 @@
+"""A certificate without a name gets another issuer or primary domain in one step."""
+
+from contextlib import asynccontextmanager
+
+import attrs
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.domain.cluster import formats
+from acme_manager.errors import InvalidRequest, NameNotAllowed
+from tests.fakes.dns import MemoryLookup
+from tests.unit.admin_cli.test_name_is_enough import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
+from tests.unit.api.served import serving
+from tests.unit.api.world import open_api
+from tests.unit.services.orders.fallback_ca import second_ca
+from tests.unit.services.world import ALICE, certificate_params, open_world
+from tests.unit.web.browser import administrator
+
+NEW_DOMAIN = "shop.example.org"
+ROOT_WARNING = "may use another root"
+
+
+@asynccontextmanager
+async def open_site():
+    with capture_logs():
+        async with open_api(fallback={"second": second_ca()}) as api, serving(api.client.app) as server:
+            records = {f"{domain} A": ["127.0.0.1"] for domain in (DOMAIN, NEW_DOMAIN)}
+            api.services.preflight.dns.lookup = MemoryLookup(records, ["example.org"])
+            site = Site(api, server.url)
+            await site.run(f"certificate request {DOMAIN} --issuer test")
+            yield site
+
+
+async def edit(site, **fields):
+    """Save the edit form, and confirm its impact. Return the first response."""
+    browser = await administrator(site.api)
+    form = (await browser.get(EDIT_PAGE)).form("certificate-update")
+    page = await browser.submit(form, **fields)
+    if page.status != 303 and "save again to confirm" in page.text:
+        assert (await browser.submit(page.form("certificate-update"))).goes_to
+    await site.api.settle()
+    return page
+
+
+@in_both_interfaces
+async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
+    async with open_site() as site:
+        for issuer in ("second", "test"):
+            if interface == "cli":
+                assert ROOT_WARNING in await site.run(f"operation move --all --to {issuer} --dry-run")
+                assert ROOT_WARNING in await site.run(f"certificate update {DOMAIN} --new-issuer {issuer} --dry-run")
+                assert ROOT_WARNING in await site.run(f"certificate update {DOMAIN} --issuer {issuer}")
+                await site.run(f"certificate renew {DOMAIN}")
+            else:
+                assert ROOT_WARNING in (await edit(site, move_to=issuer)).text
+                assert (await edit(site, labels=f"ca={issuer}")).goes_to
+            assert site.find().actual_issuer == site.find().next_issuer == issuer
+
+
+async def test_refused_move_changes_nothing(monkeypatch):
+    async with open_world(fallback={"second": second_ca()}) as world:
+        move = certificate_params(move_to="second")
+        with pytest.raises(InvalidRequest, match="only to an update"):
+            await world.certificates.request(ALICE, move)
+        before = (await world.certificates.request(ALICE, certificate_params())).certificate
+        with pytest.raises(NameNotAllowed):
+            await world.certificates.update(attrs.evolve(ALICE, issuers=("test",)), move)
+        for issuer in ("missing", "imported", "bare"):
+            with pytest.raises(InvalidRequest):
+                await world.certificates.update(ALICE, certificate_params(move_to=issuer))
+        monkeypatch.setattr(formats, "MOVE_BY_EDIT", formats.NEWEST + 1)
+        with pytest.raises(InvalidRequest, match="older release"):
+            await world.certificates.update(ALICE, move)
+        assert world.state.certificates.get(before.key) == before
+
+
+@in_both_interfaces
+async def test_primary_domain_and_issuer_change_in_one_step(interface):
+    async with open_site() as site:
+        before = site.find()
+        if interface == "cli":
+            command = f"certificate update {DOMAIN} --remove-domain {DOMAIN} --add-domain {NEW_DOMAIN}"
+            await site.run(f"certificate update {DOMAIN} --domain 'a!b'", expect=1)
+            assert "--new-issuer second" in await site.run(f"{command} --issuer second", expect=1)
+            await site.run(f"{command} --dry-run")
+            assert site.find() == before
+            await site.run(f"{command} --new-issuer second")
+        else:
+            assert "new_domain" in (await edit(site, new_domain="a!b")).wrong()
+            assert "othing was ordered" in (await edit(site, new_domain="typo.example.org")).text
+            assert site.find() == before
+            await edit(site, new_domain=NEW_DOMAIN, move_to="second")
+        after = site.find(NEW_DOMAIN)
+        assert (after.domain, after.san, after.uid, after.actual_issuer) == (NEW_DOMAIN, "", before.uid, "second")
+        assert not site.find()
+
+
+@in_both_interfaces
+async def test_refused_update_undoes_the_rename(interface, monkeypatch):
+    def refuse(*_, **__):
+        raise InvalidRequest("refused late")
+
+    async with open_site() as site:
+        monkeypatch.setattr(site.api.services.certificates.actions, "build_order_work", refuse)
+        if interface == "cli":
+            assert "refused late" in await site.run(f"certificate update {DOMAIN} --domain {NEW_DOMAIN}", expect=1)
+        else:
+            assert "efused late" in (await edit(site, new_domain=NEW_DOMAIN)).text
+        assert site.find()
+        assert not site.find(NEW_DOMAIN)
+
+
+async def test_rename_keeps_the_history():
+    async with open_site() as site:
+        first = site.find()
+        await site.run(f"certificate renew {DOMAIN}")
+        await site.run(f"certificate rename {DOMAIN} web")
+        browser = await administrator(site.api)
+        page = await browser.get("certificate?owner=default&name=web&tab=history")
+        assert first.serial.lstrip("0") in page.text
+        assert "No recent orders" not in page.text
+        assert "Version 0" not in page.text
