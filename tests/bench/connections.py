@@ -3,16 +3,20 @@
 The agents are simulated (simulated_agents.py). They belong to five owners, because a node accepts 2,800 waiting agents
 for each owner, and share 50 certificates and tokens. Their last reports are in storage before the nodes start.
 These reports are an hour old, so the leader replicates each new report, as it does for a real idle agent.
+The reports have the mark `keeps_stream`, which the leader would otherwise store for each host during the measurement.
 """
 
 from __future__ import annotations
 
 import math
+import operator
 import re
 import resource
+import runpy
 import ssl
 import statistics
 import tempfile
+import uuid
 from base64 import b64encode
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -24,7 +28,16 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.agent.server.connection import PreferredServerSelector
+from acme_manager.domain.access.token import (
+    Scope,
+    Token,
+    decode_bearer_token,
+    encode_bearer_token,
+    generate_token_secret,
+    hash_secret,
+    token_to_storage_record,
+)
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
@@ -40,7 +53,7 @@ from tests.bench.ring_start import memory_of, ready
 from tests.bench.simulated_agents import Fleet, SimulatedAgent, build_report, connect
 from tests.parts.cluster import ZONE, Cluster, open_cluster
 from tests.parts.node import Node
-from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
+from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.source_tree import SourceTree
 from tests.parts.stock import Record, Stock, record_of, store
 from tests.parts.tended import ISSUER
@@ -51,18 +64,49 @@ _OWNERS = 5
 _RAMP_UP_SECONDS_PER_AGENT = 0.005
 _MAX_RAMP_UP_SECONDS = 240.0  # a node allows polls of up to 300 seconds
 _MAX_CONCURRENT_WRITES = 16
-_BASELINE_SECONDS = 10.0
+_BASELINE_SAMPLES = 5
+_BASELINE_SAMPLE_SECONDS = 4.0
 _PROGRESS_INTERVAL_SECONDS = 2.0
 _MEASURED_SECONDS = 2 * HEARTBEAT_INTERVAL_SECONDS  # whole cycles of heartbeats and of long polls
 _PROBE_INTERVAL_SECONDS = 0.25
 _PROBE_TIMEOUT_SECONDS = 10.0
 _RECONNECT_TIMEOUT_SECONDS = 180.0
-_CONNECTED_SHARE = 0.995  # at any moment, some agents are between two requests
 _TIMEOUT_SECONDS = 1800.0  # generous for a busy machine
+_BASELINE_CPU = "CPU without agents, % of a core"
 _IDLE_CPU = "CPU with agents, % of a core"
+_ADDED_CPU = "CPU above a node without agents, % of a core"
 _IDLE_MEMORY = "memory with agents, MB"
+_RECONNECT_TIME = "time until all agents are back, s"
 
-_Figures = dict[str, list[float]]  # for the leader and the two followers
+_Figures = dict[str, list[float]]  # for the leader and the two followers, or a single value for the cluster
+
+
+async def _store_tokens(bao: OpenBao, certificates: Sequence[Certificate]) -> list[str]:
+    """Store a token that may read each certificate, and return the bearer values."""
+    secret = generate_token_secret()
+    tokens = [
+        Token(
+            id=str(uuid.uuid4()),
+            token_hash=hash_secret(secret),
+            username=certificate.owner,
+            scope=(Scope.READ,),
+            domains=(certificate.domain,),
+            limits_reading=True,
+        )
+        for certificate in certificates
+    ]
+    records = [(f"{TOKENS}/{token.username}/{token.id}", token_to_storage_record(token)) for token in tokens]
+    await store(bao, range(len(records)), records.__getitem__)
+    return [encode_bearer_token(token.id, secret) for token in tokens]
+
+
+def _load_selector_class(source: SourceTree) -> type[PreferredServerSelector]:
+    """Return the class with which a source's agent chooses a node, so that simulated agents fail over alike."""
+    path = source.folder / "acme_manager/agent/server/connection.py"
+    if not path.exists():
+        say(f"{source.name} lacks {path.name}, so its agents fail over like the agents of this checkout")
+        return PreferredServerSelector
+    return runpy.run_path(str(path))[PreferredServerSelector.__name__]
 
 
 def _build_host_record(certificates: Sequence[Certificate], tokens: Sequence[str], number: int) -> Record:
@@ -70,7 +114,9 @@ def _build_host_record(certificates: Sequence[Certificate], tokens: Sequence[str
     token_id, _ = decode_bearer_token(tokens[number % len(tokens)])
     report = build_report(number, certificate)
     reported_at = to_unix_milliseconds(SystemClock().now() - timedelta(hours=1))
-    host = HostReport(owner=certificate.owner, report=report, at=reported_at, size=0, senders=(token_id,))
+    host = HostReport(
+        owner=certificate.owner, report=report, at=reported_at, size=0, senders=(token_id,), keeps_stream=True
+    )
     path = keys.HOST.build_path(CERTIFICATES, host.owner, report.host)
     return path, {"owner": RECORD_OWNER, "last": encode_host_report(host).decode()}
 
@@ -124,6 +170,12 @@ async def _measure_cpu_percent(nodes: Sequence[Node], seconds: float) -> list[fl
     return [100 * (cpu_of(node.program.pid) - used) / elapsed for node, used in zip(nodes, before, strict=True)]
 
 
+async def _measure_baseline_cpu_percent(nodes: Sequence[Node]) -> list[float]:
+    """Return each node's median CPU use, which leaves out the remaining work of the start."""
+    samples = [await _measure_cpu_percent(nodes, _BASELINE_SAMPLE_SECONDS) for _ in range(_BASELINE_SAMPLES)]
+    return [statistics.median(node_samples) for node_samples in zip(*samples, strict=True)]
+
+
 def _measure_megabytes(nodes: Sequence[Node]) -> list[float]:
     return [memory_of(node.program.pid)[0] for node in nodes]
 
@@ -152,17 +204,14 @@ async def _report_longest_delays(nodes: Sequence[Node], phase: str) -> AsyncIter
     say(f"longest event loop delay {phase}, at most, in seconds: {limits}")
 
 
-async def _wait_until_connected(nodes: Sequence[Node], count: int) -> list[int]:
-    """Wait until the nodes have a stream or a long poll of every agent, and return each node's number."""
-    while True:
-        waiting = []
-        for node in nodes:
-            metrics = await _read_metrics(node)
-            gauges = re.findall(r"(?m)^acme_manager_(?:event_streams|http_requests_in_flight) (\S+)$", metrics)
-            waiting.append(round(sum(map(float, gauges))) - 1)  # without the request for the metrics
-        if sum(waiting) >= count * _CONNECTED_SHARE:
-            return waiting
-        await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
+async def _wait_until_connected(fleet: Fleet, count: int) -> None:
+    while len(fleet.connected) < count:  # noqa: ASYNC110
+        await trio.sleep(_PROBE_INTERVAL_SECONDS)
+
+
+def _count_agents_by_node(fleet: Fleet) -> list[int]:
+    counts = Counter(fleet.connected.values())
+    return [counts[url] for url in fleet.urls]
 
 
 async def _probe_api(fleet: Fleet, node: Node, latencies: list[float]) -> None:
@@ -180,10 +229,12 @@ async def _probe_api(fleet: Fleet, node: Node, latencies: list[float]) -> None:
         await trio.sleep(_PROBE_INTERVAL_SECONDS)
 
 
-async def _measure_restart(nodes: Sequence[Node], fleet: Fleet, count: int) -> None:
-    """Restart the follower whose agents fail over to the leader, while a client uses the API of the other nodes."""
+async def _measure_restart(nodes: Sequence[Node], fleet: Fleet, count: int) -> float:
+    """Restart a follower while a client uses the other nodes' API. Return the seconds until all agents are back."""
     *running, restarted = nodes
     latencies = list[float]()
+    earlier_losses = _count_lost_leaderships(running)
+    reconnect_seconds = math.inf
     before = fleet.counts.copy()
     async with _report_longest_delays(running, "during the restart"), run_in_background() as probes:
         for node in running:
@@ -192,16 +243,20 @@ async def _measure_restart(nodes: Sequence[Node], fleet: Fleet, count: int) -> N
         await restarted.program.stop()
         say(f"a follower has stopped after {trio.current_time() - started_at:.1f} s")
         restarted.program.start()
-        await ready(restarted, within=_TIMEOUT_SECONDS)
-        say(f"the follower is ready again after {trio.current_time() - started_at:.1f} s")
-        outcome = "NOT all agents have reconnected"
         with trio.move_on_after(_RECONNECT_TIMEOUT_SECONDS):
-            outcome = f"the nodes have {await _wait_until_connected(nodes, count)} agents"
-        say(f"{outcome} after {trio.current_time() - started_at:.1f} s: {dict(fleet.counts - before)}")
+            await _wait_until_connected(fleet, count)
+            reconnect_seconds = trio.current_time() - started_at
+        await ready(restarted, within=_TIMEOUT_SECONDS)
+        say(f"{_RECONNECT_TIME}: {reconnect_seconds:.1f}")
+        say(f"agents on the leader, the follower and the restarted follower: {_count_agents_by_node(fleet)}")
+        seconds = trio.current_time() - started_at
+        say(f"in the {seconds:.1f} s until the follower was ready too: {dict(fleet.counts - before)}")
+    say(f"leader changes during the restart: {_count_lost_leaderships(running) - earlier_losses}")
     answered = list(filter(math.isfinite, latencies))
-    say(f"API requests meanwhile: {len(answered)} of {len(latencies)} succeeded")
+    say(f"failed API requests during the restart: {len(latencies) - len(answered)} of {len(latencies)}")
     if answered:
-        say(f"their latency: median {statistics.median(answered):.3f} s, at most {max(answered):.3f} s")
+        say(f"API latency: median {statistics.median(answered):.3f} s, at most {max(answered):.3f} s")
+    return reconnect_seconds
 
 
 async def _measure_with_agents(nodes: Sequence[Node], fleet: Fleet, count: int) -> _Figures:
@@ -210,8 +265,8 @@ async def _measure_with_agents(nodes: Sequence[Node], fleet: Fleet, count: int) 
             await _wait_until_hosts_are_loaded(node, count)
         await fleet.fetch_digests()
     say("all nodes have the reports of all hosts")
-    figures = {"CPU without connections, % of a core": await _measure_cpu_percent(nodes, _BASELINE_SECONDS)}
-    figures["memory without connections, MB"] = _measure_megabytes(nodes)
+    figures = {_BASELINE_CPU: await _measure_baseline_cpu_percent(nodes)}
+    figures["memory without agents, MB"] = _measure_megabytes(nodes)
     agents = [SimulatedAgent(fleet, number) for number in range(count)]
     ramp_up_seconds = min(max(count * _RAMP_UP_SECONDS_PER_AGENT, HEARTBEAT_INTERVAL_SECONDS), _MAX_RAMP_UP_SECONDS)
     started_at = trio.current_time()
@@ -220,7 +275,8 @@ async def _measure_with_agents(nodes: Sequence[Node], fleet: Fleet, count: int) 
             await trio.sleep_until(started_at + ramp_up_seconds * number / count)
             nursery.start_soon(agent.wait_for_changes, started_at + ramp_up_seconds)
         with trio.fail_after(_TIMEOUT_SECONDS):
-            say(f"connected agents: {await _wait_until_connected(nodes, count)}")
+            await _wait_until_connected(fleet, count)
+        say(f"connected agents: {_count_agents_by_node(fleet)}; failed attempts: {fleet.counts['failed waits']}")
         for agent in agents:
             nursery.start_soon(agent.check_periodically)
         await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
@@ -228,11 +284,12 @@ async def _measure_with_agents(nodes: Sequence[Node], fleet: Fleet, count: int) 
             before = fleet.counts.copy()
             figures[_IDLE_CPU] = await _measure_cpu_percent(nodes, _MEASURED_SECONDS)
             request_counts = fleet.counts - before
+        figures[_ADDED_CPU] = list(map(operator.sub, figures[_IDLE_CPU], figures[_BASELINE_CPU]))
         figures[_IDLE_MEMORY] = _measure_megabytes(nodes)
         rows = [(label, *(f"{value:.1f}" for value in values)) for label, values in figures.items()]
         say(table([(f"{count:,} agents", "leader", "follower", "follower"), *rows]))
         say(f"in these {_MEASURED_SECONDS:g} s: {dict(request_counts)}; load average: {load()}")
-        await _measure_restart(nodes, fleet, count)
+        figures[_RECONNECT_TIME] = [await _measure_restart(nodes, fleet, count)]
     return figures
 
 
@@ -245,7 +302,7 @@ async def bench_connections(count: int, sources: Sequence[SourceTree]) -> None:
     own_figures = await _measure_source(sources[0], count)
     for source in sources[1:]:
         figures = await _measure_source(source, count)
-        for label in (_IDLE_CPU, _IDLE_MEMORY):
+        for label in (_IDLE_CPU, _IDLE_MEMORY, _RECONNECT_TIME):
             ratios = [round(own / other, 2) for own, other in zip(own_figures[label], figures[label], strict=True)]
             say(f"{label.partition(',')[0]}, relative to {source.name}: {ratios}")
 
@@ -267,22 +324,21 @@ async def _measure_source(source: SourceTree, count: int) -> _Figures:
             stored = [_build_stored_certificate(stock, number) for number in range(_CERTIFICATES)]
             certificates = [secret.certificate for secret in stored]
             await store(cluster.bao, range(_CERTIFICATES), lambda number: record_of(stored[number]))
-            leader = await _start_nodes(cluster)
-            tokens = [
-                await leader.new_token(f"team{number % _OWNERS}", scope=["read"], domains=[f"site{number}.{ZONE}"])
-                for number in range(_CERTIFICATES)
-            ]
-            async with trio.open_nursery() as nursery:  # the reports name the tokens, and are loaded at the start
-                for node in cluster.nodes:
-                    nursery.start_soon(node.program.stop)
+            tokens = await _store_tokens(cluster.bao, certificates)
             await _store_reports(cluster.bao, tls, certificates, tokens, count)
             say("the reports of all hosts are in storage")
             leader = await _start_nodes(cluster)
             nodes = [leader, *cluster.others(leader)]
-            fleet = Fleet(urls=[node.url for node in nodes], tokens=tokens, certificates=certificates, tls=tls)
+            fleet = Fleet(
+                urls=[node.url for node in nodes],
+                tokens=tokens,
+                certificates=certificates,
+                tls=tls,
+                selector_class=_load_selector_class(source),
+            )
             earlier_losses = _count_lost_leaderships(nodes)
             figures = await _measure_with_agents(nodes, fleet, count)
-            say(f"lost leaderships: {_count_lost_leaderships(nodes) - earlier_losses}")
+            say(f"leader changes in the whole run: {_count_lost_leaderships(nodes) - earlier_losses}")
             if await cluster.wait_for_leader() is not leader:
                 say("the leader has changed during the run, so the columns may be mixed up")
             return figures

@@ -22,7 +22,8 @@ import trio
 
 from acme_manager.agent.daemon import LongPollTimings
 from acme_manager.agent.server.client import _MAX_CONNECTION_AGE_SECONDS
-from acme_manager.agent.server.connection import CONNECT_TIMEOUT_SECONDS
+from acme_manager.agent.server.connection import CONNECT_TIMEOUT_SECONDS, PreferredServerSelector
+from acme_manager.agent.server.event_stream import _MAX_RECONNECT_SPREAD_SECONDS
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.event_stream import MAX_STREAM_SECONDS, StreamEvent, parse_stream_line
 from acme_manager.domain.hosts.host_report import (
@@ -113,6 +114,8 @@ class Fleet:
     tokens: Sequence[str]
     tls: ssl.SSLContext
     certificates: Sequence[Certificate]  # the certificate that each token may read
+    selector_class: type[PreferredServerSelector]
+    connected: dict[int, str] = attrs.field(factory=dict)  # by agent number: the URL of the node that has answered
     digests: list[str] = attrs.field(factory=list)  # of the response of /events, for each token
     counts: Counter[str] = attrs.field(factory=Counter)
     handshakes: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_HANDSHAKES))
@@ -131,7 +134,7 @@ class SimulatedAgent:
         self._fleet = fleet
         self._number = number
         self._token_index = number % len(fleet.tokens)
-        self._node_index = number % len(fleet.urls)
+        self._selector = fleet.selector_class(fleet.urls[number % len(fleet.urls)])
         self._random = random.Random(number)
         self._last_event: StreamEvent | None = None  # of the open stream
         self._reconnect_within = 0
@@ -181,7 +184,7 @@ class SimulatedAgent:
         async with AsyncExitStack() as stack:
             async with fleet.handshakes:
                 connection = await stack.enter_async_context(
-                    connect(fleet.urls[self._node_index], fleet.tls, fleet.tokens[self._token_index])
+                    connect(self._selector.url, fleet.tls, fleet.tokens[self._token_index])
                 )
             yield connection
 
@@ -194,18 +197,23 @@ class SimulatedAgent:
         is_long_poll = await connection.request("GET", path, on_event=self._record_event) is not None
         if not is_long_poll and not (self._last_event and self._last_event.final):
             raise BenchFailed("the stream was interrupted")
-        self._failures = 0
+        self._record_answer()
         self._fleet.counts["polls" if is_long_poll else "streams"] += 1
 
     def _record_event(self, event: StreamEvent) -> None:
         self._last_event = event
-        self._reconnect_within = event.reconnect_within
-        self._failures = 0
+        self._reconnect_within = min(event.reconnect_within, _MAX_RECONNECT_SPREAD_SECONDS)
+        self._record_answer()
         self._fleet.counts["events"] += 1
+
+    def _record_answer(self) -> None:
+        self._failures = 0
+        self._fleet.connected[self._number] = self._selector.url
 
     async def _fail_over(self) -> None:
         self._fleet.counts["failed waits"] += 1
-        self._node_index = (self._node_index + 1) % len(self._fleet.urls)
+        self._fleet.connected.pop(self._number, None)
+        self._selector.url = self._selector.order_urls(self._fleet.urls)[1]
         if self._last_event is None:
             self._failures += 1
             rounds, tried_nodes = divmod(self._failures, len(self._fleet.urls))
