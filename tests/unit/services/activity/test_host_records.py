@@ -7,6 +7,8 @@ from datetime import timedelta
 
 import attrs
 import pytest
+import trio
+import trio.testing
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
@@ -105,3 +107,30 @@ async def test_host_with_an_unreadable_record_can_still_report(nodes: Nodes) -> 
     records = nodes.start()
     await records.accept_report("alice", REPORT)
     assert list(records.reports.all_reports()) == ["alice/web1"]
+
+
+async def test_new_leader_accepts_a_report_while_it_reads_the_other_hosts(nodes, monkeypatch, autojump_clock) -> None:
+    first = nodes.start()
+    for host in ("web1", "slow"):
+        await first.accept_report("alice", attrs.evolve(REPORT, host=host), sender="old")
+    is_answered = trio.Event()
+    read = nodes.storage.get
+
+    async def read_slowly(key, version=None):
+        if key.endswith("/slow"):
+            await is_answered.wait()
+        return await read(key, version)
+
+    monkeypatch.setattr(nodes.storage, "get", read_slowly)
+    second = nodes.start()
+    with trio.fail_after(1):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(second.load_reports)
+            await trio.testing.wait_all_tasks_blocked()
+            await second.accept_report("alice", REPORT, sender="new")
+            assert "alice/slow" not in second.reports.all_reports()
+            is_answered.set()
+    third = nodes.start()
+    await third.load_reports()
+    senders = {key: host.senders for key, host in third.reports.all_reports().items()}
+    assert senders == {"alice/web1": ("old", "new"), "alice/slow": ("old",)}
