@@ -8,6 +8,8 @@ from typing import Any, Protocol
 
 from acme_manager.errors import Unavailable, WrongStorage
 
+TLS_CERTIFICATE_ATTRIBUTE = "tls"  # the gossiped node attribute that holds a node's certificate
+
 
 class SharedMap(Protocol):
     """State of which every node holds a copy. Reads are local; only the leader writes."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import random
 import ssl
 from collections.abc import Mapping, Sequence
 
@@ -31,8 +33,13 @@ class PreferredServerSelector:
     """Remembers the server that was used last, so that an unavailable server costs its timeout only once."""
 
     url: str = ""
+    _seed: bytes = attrs.field(factory=lambda: random.randbytes(8))  # noqa: S311 to spread the load
 
     def order_urls(self, urls: Sequence[str]) -> list[str]:
-        """Return the URLs in the order in which to try them, starting with the preferred server."""
-        first = urls.index(self.url) if self.url in urls else 0
-        return [*urls[first:], *urls[:first]]
+        """Return the URLs in the order in which to try them, starting with the preferred server or the first URL.
+
+        Each agent has its own cyclic order, so that the agents of a failed node spread over all other nodes.
+        """
+        cycle = sorted(urls, key=lambda url: hashlib.sha256(self._seed + url.encode()).digest())
+        first = cycle.index(self.url if self.url in urls else urls[0])
+        return [*cycle[first:], *cycle[:first]]

@@ -17,7 +17,6 @@ from acme_manager.domain.hosts.event_stream import (
 )
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.errors import NodeBusy
-from acme_manager.http_server.forwarding.forward import TLS_CERTIFICATE_ATTRIBUTE
 from acme_manager.http_server.listener.capacity import ConcurrentRequestLimiter, current_request_limiter
 from acme_manager.http_server.requests.auth import parse_bearer_token
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -50,10 +49,11 @@ def build_event_stream_response(
         watched_keys=watched_keys,
         seconds=0 if request.method == "HEAD" else seconds,
         host=host,
+        announced_urls=_list_announced_urls(),
     )
     response = Response(
         _encode_events(current_services().agent_streams, limiter, stream_request),
-        headers={**_STREAM_HEADERS, "Cluster-Nodes": format_cluster_nodes_header()},
+        headers={**_STREAM_HEADERS, "Cluster-Nodes": ",".join(stream_request.announced_urls or ())},
         content_type=EVENT_STREAM_MEDIA_TYPE,
     )
     response.timeout = seconds + HEARTBEAT_INTERVAL_SECONDS
@@ -88,17 +88,12 @@ def _may_be_behind_proxy() -> bool:
 
 
 def format_cluster_nodes_header() -> str:
-    """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down.
+    """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down."""
+    return ",".join(_list_announced_urls() or ())
 
-    The list is empty if the agent should keep using its configured URL, such as a proxy's. Agents send their tokens to
-    these URLs, so only nodes that have the gossip key and use TLS are listed.
-    """
-    cluster = current_services().cluster
+
+def _list_announced_urls() -> tuple[str, ...] | None:
+    """Return the nodes' URLs; None if the agent should keep using its configured URL, such as a proxy's."""
     if _may_be_behind_proxy() or current_request().scheme != "https":
-        return ""
-    urls = {member["name"]: str(member.get("url", "")) for member in cluster.describe_members()}
-    return ",".join(
-        url
-        for name, url in urls.items()
-        if url.startswith("https:") and cluster.get_authenticated_node_attribute(name, TLS_CERTIFICATE_ATTRIBUTE)
-    )
+        return None
+    return current_services().agent_streams.refresh_nodes()

@@ -65,7 +65,7 @@ from acme_manager.http_server.responses.problem_kinds import PROBLEM_KINDS
 from acme_manager.http_server.responses.problems import build_problem_response
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.errors import find_certificate_verification_error
-from acme_manager.ports.cluster import Cluster
+from acme_manager.ports.cluster import TLS_CERTIFICATE_ATTRIBUTE, Cluster
 from acme_manager.services.access.users import parse_user_id
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.audit.context import acting_for
@@ -87,7 +87,6 @@ _PAUSED_MESSAGE = (
 )
 _READ_RETRY_DELAY_SECONDS = 1.0  # many agents may be waiting for a leader
 READINESS_COMPONENT = "forwarding"  # in /ready
-TLS_CERTIFICATE_ATTRIBUTE = "tls"  # the gossiped node attribute that holds a node's certificate
 _CONNECTION_LIMITS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
 _HEALTH_PROBE_TIMEOUT_SECONDS = 5.0
 HOP_REFUSED = "refused"  # the value of the hop header in a response if nothing was done

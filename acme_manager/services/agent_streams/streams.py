@@ -6,7 +6,6 @@ reason.
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncGenerator, Collection
 from contextlib import suppress
 from functools import partial
@@ -19,6 +18,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS, StreamEvent
 from acme_manager.errors import NotAuthenticated, Unavailable
+from acme_manager.ports.cluster import TLS_CERTIFICATE_ATTRIBUTE
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -31,8 +31,7 @@ from acme_manager.util.concurrency import WakeupEvent
 
 _BATCH_SECONDS = 5.0  # heartbeats that are sent together share event loop iterations, and the leader's confirmation
 _NODE_CHECK_INTERVAL_SECONDS = 2.0
-_NEW_NODE_SETTLE_SECONDS = 10.0  # until gossip has brought a new node's TLS certificate
-_RECONNECTS_PER_SECOND = 100  # after this node has stopped; each reconnect costs another node a TLS handshake
+_RECONNECTS_PER_SECOND_AND_NODE = 45  # for each remaining node; a reconnect costs up to 15 ms of CPU time
 
 
 @attrs.frozen(kw_only=True)
@@ -46,6 +45,7 @@ class StreamRequest:
     watched_keys: Collection[str]
     seconds: float
     host: str
+    announced_urls: tuple[str, ...] | None  # of the nodes, in the response; None if the caller is not told of nodes
 
 
 class _Snapshot(NamedTuple):
@@ -72,14 +72,14 @@ class AgentStreams:
     open_count: int = attrs.field(default=0, init=False)
     _stream_opened: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _is_cut_off: bool = attrs.field(default=False, init=False)
-    _new_node_settles_at: float = attrs.field(default=-math.inf, init=False)
+    _node_urls: frozenset[str] = attrs.field(default=frozenset(), init=False)
+    _other_node_count: int = attrs.field(default=0, init=False)
 
     async def generate_events(self, request: StreamRequest) -> AsyncGenerator[StreamEvent]:
         """Yield an event now, and then heartbeats until the digest changes or the time is over.
 
         Ends without a final event if the token loses its validity or access, or if this node stops or is cut off.
         """
-        opened_at = trio.current_time()
         ends_at = _compute_batched_deadline(request.seconds)
         host_key = f"{request.token.username}/{request.host}"
         self.open_count += 1
@@ -93,9 +93,8 @@ class AgentStreams:
                     if token is not request.token and token.read_access != request.access:
                         return
                     sent = self._take_snapshot(request)
-                    now = trio.current_time()
-                    has_new_node = opened_at < self._new_node_settles_at <= now  # the next response announces the node
-                    is_final = sent.digest != request.digest or now >= ends_at or has_new_node
+                    is_over = trio.current_time() >= ends_at
+                    is_final = sent.digest != request.digest or is_over or self._has_unannounced_node(request)
                     event = self._build_event(request, token, sent, is_final=is_final)
                     yield event  # noqa: ASYNC119 the caller closes the generator
                     if is_final or sent.is_closed:
@@ -107,23 +106,36 @@ class AgentStreams:
     async def monitor_node_forever(self) -> None:
         """Notice new nodes, and wake all streams when this node is cut off or has no list versions. Never returns."""
         had_list_versions = True
-        node_urls = self._list_node_urls()
         while True:
             if not self.open_count and not self._is_cut_off:
                 await self._stream_opened.wait()
-                node_urls = self._list_node_urls()
+            self.refresh_nodes()
             await trio.sleep(_NODE_CHECK_INTERVAL_SECONDS)
             self._is_cut_off = self._isolation.explain_missing_leader() is not None
             if self._is_cut_off or (had_list_versions and not self._changes.has_list_versions):
                 self._changes.wake_all()
             had_list_versions = self._changes.has_list_versions
-            previous_urls = node_urls
-            node_urls = self._list_node_urls()
-            if node_urls - previous_urls:
-                self._new_node_settles_at = trio.current_time() + _NEW_NODE_SETTLE_SECONDS
 
-    def _list_node_urls(self) -> set[str]:
-        return {str(member.get("url", "")) for member in self._deps.ring.describe_members()}
+    def refresh_nodes(self) -> tuple[str, ...]:
+        """Note the cluster's current nodes, and return the URLs that may be announced to agents.
+
+        Agents send their tokens to these URLs, so only nodes that have the gossip key and use TLS are listed.
+        """
+        ring = self._deps.ring
+        members = ring.describe_members()
+        urls = tuple(
+            member["url"]
+            for member in members
+            if member.get("url", "").startswith("https:")
+            and ring.get_authenticated_node_attribute(member["name"], TLS_CERTIFICATE_ATTRIBUTE)
+        )
+        self._node_urls = frozenset(urls)
+        self._other_node_count = sum(member["name"] != ring.name and member["state"] == "ACTIVE" for member in members)
+        return urls
+
+    def _has_unannounced_node(self, request: StreamRequest) -> bool:
+        """Return True if the agent needs a new response to learn a node's URL."""
+        return request.announced_urls is not None and not self._node_urls.issubset(request.announced_urls)
 
     @property
     def _is_closed(self) -> bool:
@@ -145,7 +157,7 @@ class AgentStreams:
             time=int(self._deps.clock.now().timestamp()),
             list_version="" if is_renewal_due else snapshot.list_version,
             redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible)),
-            reconnect_within=self.open_count // _RECONNECTS_PER_SECOND,
+            reconnect_within=self.open_count // (_RECONNECTS_PER_SECOND_AND_NODE * max(self._other_node_count, 1)),
             final=is_final,
         )
 

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from acme_manager.agent.daemon import AgentService, watch_server_for_changes
+from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.agent import Agent
@@ -59,6 +60,7 @@ async def run_agent(cluster, folder, nodes):
     runner = host.agent.runner("-client.check-config-interval=24h")
     rng = cluster.create_rng("agent")
     runner = attrs.evolve(runner, event_streams=EventStreamFollower(runner.list_tracker, runner.list_cache, rng))
+    runner = attrs.evolve(runner, server_selector=PreferredServerSelector(seed=rng.randbytes(8)))
     service = AgentService(runner=runner, random=rng)
 
     async def serve():

@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.server.client import ServerClient
-from acme_manager.agent.server.connection import ServerConnectionSettings
+from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import add_saved_node_urls, save_node_urls
 
 ONCE = CommonSection(http_client_retry_max=0)
@@ -71,3 +71,15 @@ async def test_every_server_is_asked_even_if_there_are_more_than_attempts(tmp_pa
 def test_unreadable_node_list_is_ignored(text: str, tmp_path: Path) -> None:
     (tmp_path / ".acme-manager-client.nodes").write_text(text)
     assert add_saved_node_urls(tmp_path, (A,)) == (A,)
+
+
+def test_agents_of_a_failed_node_spread_over_the_other_nodes_and_try_the_failed_node_last() -> None:
+    next_urls = []
+    for _ in range(1000):
+        selector = PreferredServerSelector()
+        first, second, third = selector.order_urls((A, B, C))
+        assert first == A
+        selector.url = second
+        assert selector.order_urls((A, B, C)) == [second, third, A]
+        next_urls.append(second)
+    assert min(next_urls.count(B), next_urls.count(C)) > 400

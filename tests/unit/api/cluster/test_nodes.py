@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
-
 import attrs
 import pytest
 
 from acme_manager.config.ui import UiConfig
-from tests.fakes.single_node import SingleNode
+from tests.unit.api.hosts.event_streams import set_members
 from tests.unit.api.world import open_api
 
 LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
-
-
-class ThreeNodeCluster(SingleNode):
-    """A cluster whose third node joined without the gossip key, or has no TLS."""
-
-    def describe_members(self) -> Sequence[Mapping[str, Any]]:
-        return [{"name": f"n{number}", "url": f"https://10.0.0.{number}:8989"} for number in (1, 2, 3)]
-
-    def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
-        return b"certificate" if (member, name) in {("n1", "tls"), ("n2", "tls")} else None
 
 
 @pytest.mark.parametrize(
@@ -35,9 +22,11 @@ class ThreeNodeCluster(SingleNode):
     ],
 )
 async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
-    scheme: str, headers: dict[str, str], outside: str, expected_nodes: str
+    scheme: str, headers: dict[str, str], outside: str, expected_nodes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
+    async with open_api() as api:
+        set_members(api, monkeypatch, 1, 2, 3)
+        api.world.cluster.remove("member/n3/tls")  # the node joined without the gossip key, or has no TLS
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
         response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)

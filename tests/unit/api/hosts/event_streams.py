@@ -60,13 +60,25 @@ class Node:
         stream.has_ended = True
 
 
+def set_members(api, monkeypatch, *numbers):
+    """Make the cluster list other nodes, which use TLS."""
+    members = [{"name": f"n{number}", "state": "ACTIVE", "url": f"https://10.0.0.{number}:8989"} for number in numbers]
+    for number in numbers:
+        api.world.cluster.put(f"member/n{number}/tls", b"certificate")
+    own_member = {"name": api.world.cluster.name, "state": "ACTIVE"}
+    monkeypatch.setattr(api.world.cluster, "describe_members", lambda: [own_member, *members])
+
+
 @asynccontextmanager
-async def open_node():
+async def open_node(scheme="http"):
+    async def serve(scope, receive, send):
+        await api.app({**scope, "scheme": scheme}, receive, send)
+
     network = Network(random.Random(0))
     client = httpx.AsyncClient(base_url=f"http://{NODE_HOST}:{API_PORT}", transport=HttpTransport(network), timeout=60)
     async with (
         open_api(clock=VirtualClock()) as api,
-        network.listen((NODE_HOST, API_PORT), partial(call_asgi_app, api.app)),
+        network.listen((NODE_HOST, API_PORT), partial(call_asgi_app, serve)),
         client,
         run_in_background(api.services.agent_streams.presence.publish_forever) as nursery,
     ):

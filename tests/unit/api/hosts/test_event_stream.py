@@ -19,7 +19,7 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.http_server.listener.capacity import ConnectionLimits
 from acme_manager.services.activity.long_poll import CertificateLongPoll
-from tests.unit.api.hosts.event_streams import LIST, open_node
+from tests.unit.api.hosts.event_streams import LIST, open_node, set_members
 from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, store_certificate
 from tests.unit.api.world import open_api
 
@@ -75,9 +75,12 @@ async def test_token_that_loses_access_gets_no_further_event(loss, autojump_cloc
         assert len(stream.events) == 1
 
 
-async def test_shutdown_ends_streams_and_spreads_the_reconnects(monkeypatch, autojump_clock):
-    monkeypatch.setattr("acme_manager.services.agent_streams.streams._RECONNECTS_PER_SECOND", 2)
+@pytest.mark.parametrize(("other_nodes", "seconds"), [(0, 10), (2, 5)])
+async def test_shutdown_ends_streams_and_spreads_the_reconnects(other_nodes, seconds, monkeypatch, autojump_clock):
+    monkeypatch.setattr("acme_manager.services.agent_streams.streams._RECONNECTS_PER_SECOND_AND_NODE", 1)
     async with open_node() as node:
+        set_members(node.api, monkeypatch, *range(other_nodes))
+        node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
         headers = node.api.token()
         streams = [await node.open_stream(headers) for _ in range(10)]
         await trio.sleep(50)
@@ -86,7 +89,7 @@ async def test_shutdown_ends_streams_and_spreads_the_reconnects(monkeypatch, aut
         await node.api.services.activity.changes.close_when(stopping)
         await trio.sleep(0.1)
         assert all(stream.has_ended and not stream.events[-1].final for stream in streams)
-        assert {stream.events[-1].reconnect_within for stream in streams} == {5}
+        assert {stream.events[-1].reconnect_within for stream in streams} == {seconds}
 
 
 async def test_streams_are_limited_and_leave_room_for_other_requests(monkeypatch, autojump_clock):
@@ -104,17 +107,22 @@ async def test_streams_are_limited_and_leave_room_for_other_requests(monkeypatch
         assert (await node.open_stream(alice)).events
 
 
-async def test_stream_ends_after_a_node_has_joined_so_that_the_agent_learns_its_address(monkeypatch, autojump_clock):
-    async with open_node() as node:
+async def test_joining_node_ends_only_the_streams_whose_agents_can_learn_its_address(monkeypatch, autojump_clock):
+    async with open_node("https") as node:
         node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
         headers = node.api.token()
-        stream = await node.open_stream(headers)
+        set_members(node.api, monkeypatch, 1, 2)
+        informed = await node.open_stream(headers)
+        set_members(node.api, monkeypatch, 1)
+        uninformed = await node.open_stream(headers)
+        proxied = await node.open_stream(headers | {"X-Forwarded-For": "192.0.2.9"})
         await trio.sleep(100)
-        assert not stream.has_ended
-        members = [*node.api.world.cluster.describe_members(), {"name": "new", "url": "https://new.test"}]
-        monkeypatch.setattr(node.api.world.cluster, "describe_members", lambda: members)
+        assert not uninformed.has_ended
+        set_members(node.api, monkeypatch, 1, 2)
         await trio.sleep(65)
-        assert stream.events[-1].final
+        assert uninformed.events[-1].final
+        assert not informed.has_ended
+        assert not proxied.has_ended
 
 
 async def test_invalid_stream_parameters_are_refused(autojump_clock):
