@@ -132,8 +132,9 @@ class CatalogueRowCache:
         with ExitStack() as stack:
             state = self.state
             stack.enter_context(state.certificates.watch_changes(self._on_certificate_changed))
-            for watched in (state.renewals, state.disclosures, self.attempts, self.reports, self.renewability):
+            for watched in (state.renewals, state.disclosures, self.attempts, self.renewability):
                 stack.enter_context(watched.watch_changes(self._mark_row_dirty))
+            stack.enter_context(self.reports.watch_changes(self._on_host_report))
             stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
             stack.enter_context(self._revoked.watch_changes(self._on_revocation))
             stack.enter_context(self.attempts.subscribed())
@@ -145,6 +146,11 @@ class CatalogueRowCache:
         if attempt and not attempt.running and attempt.outcome != REMOVED and self.state.certificates.get(key) is None:
             self.attempts.remove(key)  # a failure no longer matters once the certificate has been removed on purpose
         self._mark_row_dirty(key)
+
+    def _on_host_report(self, key: str) -> None:
+        """Leave the row to the next query or periodic refresh, because a large fleet reports several times a second."""
+        if self.is_active:
+            self._dirty_keys.add(key)
 
     def _on_revocation(self, serial: str, _issuer: str) -> None:
         if self.is_active:
