@@ -12,6 +12,7 @@ _BENCHES = {
     "issue": "certificates, next to lego, certbot and a bare ACME client",
     "api": "reads and lists of certificates, next to an empty handler",
     "ring": "the cost of the ring, and how it scales",
+    "start": "CPU time from the start of a single node until its first write",
     "cold-start": "the start of a cluster of 100,000 certificates that was stopped as a whole, next to an empty one",
     "failover": "time without writes after the leader has died or stopped",
     "sites": "the same for nodes at three distant sites, with their own storage; needs root",
@@ -38,13 +39,13 @@ _PUBLISHED = ("issue", "api", "ui", "cold-start", "failover", "sites", "agent", 
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
-_COMPARING_BENCHES = ("issue", "agent", "agents", "connections")  # these can measure another commit too
+_COMPARING_BENCHES = ("issue", "start", "agent", "agents", "connections")  # these can measure another commit too
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
-    "pebble": ("pebble", _CA),
-    "named": ("bind9", (*_CA, "plugins")),
+    "pebble": ("pebble", (*_CA, "start")),
+    "named": ("bind9", (*_CA, "start", "plugins")),
     "lego": ("lego", ("lego", "plugins")),
     "certbot": ("certbot", ("certbot",)),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),

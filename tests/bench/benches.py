@@ -39,6 +39,7 @@ from tests.bench.renewals import bench_renewals
 from tests.bench.ring import bench_ring
 from tests.bench.ring_start import bench_cold_start
 from tests.bench.sites import bench_sites
+from tests.bench.start import bench_start
 from tests.bench.ui import bench_ui
 from tests.parts.private_network import enter_private_network
 from tests.parts.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
@@ -69,6 +70,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "issue": partial(bench_issue, plan),
         "api": partial(bench_api, rounds, given.seconds),
         "ring": partial(bench_ring, rounds=rounds, seconds=given.seconds),
+        "start": partial(bench_start, rounds, sources),
         "cold-start": partial(bench_cold_start, given.certificates or 100_000, rounds),
         "failover": partial(bench_failover, rounds=given.rounds or 10, stops=given.stops, tokens=given.tokens or 0),
         "sites": partial(bench_sites, rounds),
