@@ -5,10 +5,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
-import ssl
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from functools import lru_cache, partial
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
@@ -21,7 +19,7 @@ from acme_manager.config.http_stores import AWS_REGION, S3Config
 from acme_manager.errors import ChallengeFailed
 from acme_manager.http01.external_store import WELL_KNOWN, Http01ResponseStore
 from acme_manager.net.pool import ProxyAwareHttpTransport
-from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context
+from acme_manager.net.tls import get_shared_tls_context
 from acme_manager.ports.clock import Clock
 from acme_manager.util.files import read_single_value_file
 
@@ -122,7 +120,7 @@ class S3ChallengeStore(Http01ResponseStore):
         )
         try:
             transport = ProxyAwareHttpTransport(
-                _get_tls_context(config.ca_bundle), self.environ, max_connections=1, idle_timeout=0
+                get_shared_tls_context(config.ca_bundle), self.environ, max_connections=1, idle_timeout=0
             )
             async with httpx.AsyncClient(transport=transport, timeout=_TIMEOUT_SECONDS) as client:
                 return await client.request(method, origin + path, headers=signed_headers, content=body)
@@ -186,11 +184,6 @@ def _read_variable_or_file(environ: Mapping[str, str], name: str) -> str:
         raise ChallengeFailed(
             f"the file in {name}_FILE can't be read: {error}; check the path in that variable"
         ) from None
-
-
-@lru_cache(maxsize=8)
-def _get_tls_context(ca_bundle: Path | None) -> ssl.SSLContext:
-    return ReloadingSslContext(partial(create_client_tls_context, ca_bundle), *filter(None, [ca_bundle]))
 
 
 def _extract_s3_error(xml_body: str) -> str:

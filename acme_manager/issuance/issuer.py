@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from copy import copy
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, TypeVar
 
 import attrs
@@ -39,7 +39,7 @@ from acme_manager.issuance.jws import AccountKey, CaAccount
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.responses import CaInternalError
 from acme_manager.issuance.steps import AcmeOrderSteps
-from acme_manager.issuance.transport import CA_CONNECTION_ENV_VARS, is_trusted_root_name, open_ca_transport
+from acme_manager.issuance.transport import CA_CONNECTION_ENV_VARS, open_ca_transport
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
@@ -280,8 +280,7 @@ async def open_acme_issuer(
         files = LocalAccountFiles(common.rootpath_account / config.name) if common.rootpath_account else None
         origin = AccountOrigin(config.ca_dir_url, config.kid if config.eab else "")
         account_manager = CaAccountManager(client, config, CaAccountStore(account_location, files, origin, clock))
-        is_trusted = partial(is_trusted_root_name, config=config, environ=environ)
-        yield AcmeIssuer(config, client, account_manager, metrics, clock, is_trusted)
+        yield AcmeIssuer(config, client, account_manager, metrics, clock, transport.is_trusted_root_name)
 
 
 def collect_issuer_settings(issuer_name: str, config: Config) -> object:

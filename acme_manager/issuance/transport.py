@@ -35,7 +35,12 @@ from acme_manager.net.errors import (
 )
 from acme_manager.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
 from acme_manager.net.proxy_config import ProxyUnusable
-from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context, normalize_verify_flags
+from acme_manager.net.tls import (
+    ReloadingSslContext,
+    create_client_tls_context,
+    get_shared_tls_context,
+    normalize_verify_flags,
+)
 from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file
 from acme_manager.no_proxy import is_loopback
 from acme_manager.ports.clock import Clock
@@ -157,6 +162,7 @@ class CaTransport:
     def __init__(
         self,
         http_transport: httpx.AsyncBaseTransport,
+        tls: ssl.SSLContext,
         config: IssuerConfig,
         metrics: IssuanceMetrics,
         clock: Clock,
@@ -167,6 +173,7 @@ class CaTransport:
         self.is_stored = config.is_stored
         self.directory_url = validate_ca_url(config.name, config.ca_dir_url)
         self._http_transport = http_transport
+        self._tls = tls
         self._metrics = metrics
         self._clock = clock
         self._debug = debug
@@ -191,6 +198,11 @@ class CaTransport:
         self._groups_by_url = {
             str(directory[name]): group for name, group in self._groups_by_resource.items() if name in directory
         }
+
+    def is_trusted_root_name(self, name: x509.Name) -> bool:
+        """Return True if a root certificate that is trusted for connections to the CA has this subject name."""
+        subject = name.public_bytes()  # some roots are too old for a strict parser
+        return any(subject in root for root in self._tls.get_ca_certs(binary_form=True))
 
     async def send_request(
         self, method: str, url: str, body: bytes | None = None, *, accept: str = "", payload: Any = None
@@ -305,16 +317,19 @@ async def open_ca_transport(
 ) -> AsyncIterator[CaTransport]:
     """Open the connection pool for a CA. `http_transport` replaces the network in tests. Raises ConfigInvalid."""
     try:
-        validate_ca_url(config.name, config.ca_dir_url)
+        directory_url = validate_ca_url(config.name, config.ca_dir_url)
     except IssuanceFailed as error:
         raise ConfigInvalid("config", [ValidationError(f"issuer.{config.name}.ca_dir_url", str(error))]) from error
+    tls = create_ca_tls_context(config, environ)
+    if http_transport is None and directory_url.scheme == "http":
+        await tls.load_roots()  # no connection will load the roots, but issued chains are compared with them
     async with http_transport or ProxyAwareHttpTransport(
-        create_ca_tls_context(config, environ),
+        tls,
         environ,
         max_connections=MAX_CA_CONNECTIONS,
         idle_timeout=_IDLE_TIMEOUT_SECONDS,
     ) as pool:
-        yield CaTransport(pool, config, metrics, clock, debug=common.http_client_debug)
+        yield CaTransport(pool, tls, config, metrics, clock, debug=common.http_client_debug)
 
 
 CA_CONNECTION_ENV_VARS = (
@@ -354,22 +369,13 @@ def validate_ca_url(issuer: str, url: str, directory: httpx.URL | None = None) -
     return parsed
 
 
-def create_ca_tls_context(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
-    """Return a TLS context that reloads the trusted roots when their files change. Raises ConfigInvalid."""
+def create_ca_tls_context(config: IssuerConfig, environ: Mapping[str, str]) -> ReloadingSslContext:
+    """Return a TLS context that reloads the trusted roots when their files change."""
     files = [*_list_lego_ca_files(environ), *filter(None, [config.ca_bundle])]
-    return ReloadingSslContext(
-        partial(_load_trusted_roots, config, environ), *files, server_name=environ.get("LEGO_CA_SERVER_NAME", "")
-    )
-
-
-def is_trusted_root_name(name: x509.Name, config: IssuerConfig, environ: Mapping[str, str]) -> bool:
-    """Return True if a trusted root certificate has this subject name, or if the roots can't be read now."""
-    try:
-        roots = _load_trusted_roots(config, environ).get_ca_certs(binary_form=True)
-    except (OSError, ConfigInvalid):
-        return True
-    subject = name.public_bytes()  # some roots are too old for a strict parser
-    return any(subject in root for root in roots)
+    server_name = environ.get("LEGO_CA_SERVER_NAME", "")
+    if not (files or config.ca_bundle_pem or server_name):
+        return get_shared_tls_context(None)
+    return ReloadingSslContext(partial(_load_trusted_roots, config, environ), *files, server_name=server_name)
 
 
 def _list_lego_ca_files(environ: Mapping[str, str]) -> list[Path]:

@@ -25,6 +25,7 @@ from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.h11_workaround import prevent_header_backtracking
 from acme_manager.net.proxy_config import ProxySetting, select_proxy_for_url
 from acme_manager.net.proxy_transport import HttpProxyTransport
+from acme_manager.net.tls import ReloadingSslContext
 from acme_manager.util.concurrency import acquire_without_yielding
 
 prevent_header_backtracking()
@@ -190,6 +191,8 @@ class HttpConnectionPool(httpx.AsyncBaseTransport):
         port = request.url.port or (443 if request.url.scheme == "https" else 80)
         timeout = _get_request_timeouts(request).get("connect", math.inf)
         with _RequestPhaseTimeout(timeout, httpx.ConnectError, httpx.ConnectTimeout):
+            if request.url.scheme == "https" and isinstance(self._tls, ReloadingSslContext):
+                await self._tls.load_roots()
             if self._socket_path:
                 socket = await _open_unix_socket(self._socket_path)
             else:

@@ -94,12 +94,17 @@ class HttpProxyTransport(httpx.AsyncBaseTransport):
 
     def __init__(self, proxy: ProxySetting, tls: ssl.SSLContext, limits: httpx.Limits) -> None:
         self._proxy = proxy
-        proxy_tls = _create_proxy_tls_context(tls) if proxy.url.startswith("https:") else None
-        httpx_proxy = httpx.Proxy(proxy.url, ssl_context=proxy_tls)
+        self._server_tls = tls
+        self._proxy_tls = _create_proxy_tls_context(tls) if proxy.url.startswith("https:") else None
+        httpx_proxy = httpx.Proxy(proxy.url, ssl_context=self._proxy_tls)
         self._transport = httpx.AsyncHTTPTransport(verify=tls, proxy=httpx_proxy, trust_env=False, limits=limits)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request."""
+        if request.url.scheme == "https" and isinstance(self._server_tls, ReloadingSslContext):
+            await self._server_tls.load_roots()
+        if self._proxy_tls is not None:
+            await self._proxy_tls.load_roots()
         attempt = _ProxyRequestAttempt(self._proxy, request.url)
         request.extensions = {**request.extensions, "trace": attempt.handle_trace_event}
         try:
@@ -237,7 +242,7 @@ def _describe_transport_error(error: httpx.TransportError) -> str:
     )
 
 
-def _create_proxy_tls_context(server_context: ssl.SSLContext) -> ssl.SSLContext:
+def _create_proxy_tls_context(server_context: ssl.SSLContext) -> ReloadingSslContext:
     """Return a context that trusts the system's roots, and those of the context for the servers behind the proxy."""
 
     def create_context_with_server_roots() -> ssl.SSLContext:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ssl
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +59,7 @@ def get_trust_store_fingerprint(*paths: str | Path | None) -> tuple[object, ...]
 
 
 class ReloadingSslContext(ssl.SSLContext):
-    """A client context that is rebuilt for the next connection when a CA bundle has changed.
+    """A client context that is built for its first connection, and rebuilt when a CA bundle has changed.
 
     `create_context` builds the context. If it raises OSError or ConfigInvalid, the previous context stays in use, which
     initially trusts no CA. `server_name` is the name in the servers' certificates, if that differs from the URL's host.
@@ -74,7 +76,14 @@ class ReloadingSslContext(ssl.SSLContext):
         self._alpn_protocols: Sequence[str] = ()
         self._fingerprint: tuple[object, ...] = ()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._reload_if_changed()
+        self._reload_lock = threading.Lock()
+
+    async def load_roots(self) -> None:
+        """Load new or changed roots in a thread. Otherwise the next connection loads them, and blocks for 0.1 s."""
+        import trio  # noqa: PLC0415 imported late, because `-health` loads this module every few seconds
+
+        if get_trust_store_fingerprint(*self.files) != self._fingerprint:
+            await trio.to_thread.run_sync(self._reload_if_changed, abandon_on_cancel=True)
 
     @override
     def set_alpn_protocols(self, alpn_protocols: Any) -> None:
@@ -99,10 +108,13 @@ class ReloadingSslContext(ssl.SSLContext):
         return self._context.get_ca_certs(binary_form)
 
     def _reload_if_changed(self) -> None:
-        fingerprint = get_trust_store_fingerprint(*self.files)
-        if fingerprint == self._fingerprint:
-            return
-        self._fingerprint = fingerprint
+        with self._reload_lock:
+            fingerprint = get_trust_store_fingerprint(*self.files)
+            if fingerprint != self._fingerprint:
+                self._rebuild_context()
+                self._fingerprint = fingerprint
+
+    def _rebuild_context(self) -> None:
         try:
             context = self._create_context()
         except (OSError, ConfigInvalid) as error:
@@ -118,3 +130,9 @@ class ReloadingSslContext(ssl.SSLContext):
         if self._alpn_protocols:
             context.set_alpn_protocols(self._alpn_protocols)
         self._context = context
+
+
+@lru_cache(maxsize=8)
+def get_shared_tls_context(ca_file: Path | None) -> ReloadingSslContext:
+    """Return this process's client context for the roots in a file, or for the system's roots without a file."""
+    return ReloadingSslContext(partial(create_client_tls_context, ca_file), *filter(None, [ca_file]))

@@ -29,7 +29,7 @@ from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.net.pool import ProxyAwareHttpTransport
 from acme_manager.net.proxy_transport import record_proxy_rejection_from_output, strip_rejected_proxy_password
-from acme_manager.net.tls import create_client_tls_context
+from acme_manager.net.tls import get_shared_tls_context
 
 _APPRISE_PROGRAM = Path(__file__).with_name("apprise_program.py")
 _APPRISE_TIMEOUT_SECONDS = 90.0  # the subprocess starts no new target after a third of this
@@ -235,7 +235,7 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
         "webhook-timestamp": str(int(at.timestamp())),
         "webhook-signature": compute_webhook_signature(secret, message.id, int(at.timestamp()), body),
     }
-    transport = ProxyAwareHttpTransport(create_client_tls_context(), environ, max_connections=1, idle_timeout=0)
+    transport = ProxyAwareHttpTransport(get_shared_tls_context(None), environ, max_connections=1, idle_timeout=0)
     try:
         with trio.fail_after(_WEBHOOK_TIMEOUT_SECONDS):
             async with httpx.AsyncClient(transport=transport, timeout=_WEBHOOK_TIMEOUT_SECONDS) as client:

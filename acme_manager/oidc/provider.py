@@ -314,16 +314,18 @@ class OidcHttpTransport:
             "POST", url, {"Authorization": authorization} if authorization else {}, form
         )
 
+    async def _create_transport(self) -> ProxyAwareHttpTransport:
+        """Return a transport that uses the proxies in `environ`, which includes `.env`. Raises UnusableTlsFile."""
+        tls = await trio.to_thread.run_sync(create_provider_tls_context, self.config, abandon_on_cancel=True)
+        return ProxyAwareHttpTransport(tls, self.environ, max_connections=1, idle_timeout=0)
+
     async def _send_json_request(
         self, method: str, url: str, headers: Mapping[str, str], form: Mapping[str, str] | None
     ) -> OidcHttpResponse:
         error_prefix = f"the identity provider ({method} {url})"
         try:
             with trio.fail_after(_REQUEST_TIMEOUT_SECONDS):
-                # Proxies are read from `environ`, which includes `.env`.
-                transport = self.http_transport or ProxyAwareHttpTransport(
-                    create_provider_tls_context(self.config), self.environ, max_connections=1, idle_timeout=0
-                )
+                transport = self.http_transport or await self._create_transport()
                 async with httpx.AsyncClient(
                     transport=transport, timeout=_REQUEST_TIMEOUT_SECONDS, follow_redirects=False
                 ) as client:

@@ -347,6 +347,8 @@ def find_unregistered_domain(name: str, zone: str) -> str:
     Such a domain does not exist, or has expired. Return an empty string if the domain may exist. Company zones such as
     `corp`, and zones of services that give names to their users, don't count as registries.
     """
+    if zone and _get_public_suffix_list().publicsuffix(zone) != zone:
+        return ""  # the usual case needs no second list, which takes a tenth of a second to load
     if zone and _get_icann_suffix_list().publicsuffix(zone) != zone:
         return ""
     return get_registered_domain(Identifier(IdentifierType.DNS, name))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import threading
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -114,6 +115,36 @@ async def test_a_proxy_that_speaks_tls_is_trusted_with_the_roots_of_the_connecti
         )
         ca.configure_trust(trusting)
         assert "which denies access to ca.example:443" in await proxy_error_for(environ, tls=trusting)
+
+
+@pytest.mark.parametrize("is_proxied", [False, True])
+@pytest.mark.parametrize(("scheme", "expected_loads"), [("http", 0), ("https", 1)])
+async def test_roots_are_loaded_once_in_a_thread_and_only_for_tls(
+    scheme: str, expected_loads: int, is_proxied: bool
+) -> None:
+    ca = trustme.CA()
+    server_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("localhost").configure_cert(server_tls)
+    loading_threads = []
+
+    def load_roots() -> ssl.SSLContext:
+        loading_threads.append(threading.current_thread())
+        return ssl.create_default_context(cadata=ca.cert_pem.bytes().decode())
+
+    async with fake_proxy("403 Forbidden", server_tls if scheme == "https" else None) as server:
+        environ = server.variable("", scheme) if is_proxied else {}
+        host = "ca.example" if is_proxied else f"localhost:{server.port}"
+        transport = ProxyAwareHttpTransport(ReloadingSslContext(load_roots), environ, max_connections=3, idle_timeout=0)
+
+        async def send_request() -> None:
+            with suppress(httpx.ProxyError):
+                await client.get(f"{scheme}://{host}")
+
+        async with httpx.AsyncClient(transport=transport) as client, trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(send_request)
+    assert len(loading_threads) == expected_loads
+    assert threading.current_thread() not in loading_threads
 
 
 @pytest.mark.parametrize("trust_store", ["the system's", "the connection's"])

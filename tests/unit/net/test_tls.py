@@ -21,10 +21,9 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.credentials import build_connection_settings
 from acme_manager.config.model import IssuerConfig
 from acme_manager.config.ui import OidcConfig
-from acme_manager.http01 import s3
 from acme_manager.http_server.tls.contexts import create_empty_server_ssl_context, perform_in_memory_handshake
 from acme_manager.issuance.transport import create_ca_tls_context
-from acme_manager.net.tls import create_client_tls_context
+from acme_manager.net.tls import create_client_tls_context, get_shared_tls_context
 from acme_manager.oidc import provider
 from acme_manager.util.files import write_text_atomically
 
@@ -89,7 +88,7 @@ def _agent(root: Path) -> ssl.SSLContext:
 
 
 @pytest.mark.usefixtures("python")
-@pytest.mark.parametrize("context", [create_client_tls_context, _issuer, _lego, _oidc, _agent, s3._get_tls_context])
+@pytest.mark.parametrize("context", [create_client_tls_context, _issuer, _lego, _oidc, _agent, get_shared_tls_context])
 def test_configured_root_without_key_identifiers_is_trusted(
     legacy_ca_folder: Path, context: Callable[[Path], ssl.SSLContext]
 ) -> None:
@@ -100,7 +99,7 @@ def test_configured_root_without_key_identifiers_is_trusted(
         perform_in_memory_handshake(server, context(legacy_ca_folder / "ca"), "elsewhere.example")
 
 
-@pytest.mark.parametrize("context", [_issuer, _lego, s3._get_tls_context])
+@pytest.mark.parametrize("context", [_issuer, _lego, get_shared_tls_context])
 def test_replaced_ca_bundle_applies_to_next_connection(
     legacy_ca_folder: Path, context: Callable[[Path], ssl.SSLContext]
 ) -> None:
@@ -109,11 +108,10 @@ def test_replaced_ca_bundle_applies_to_next_connection(
     server.load_cert_chain(legacy_ca_folder / "server", legacy_ca_folder / "key")
     ca = (legacy_ca_folder / "ca").read_text()
     other = trustme.CA().cert_pem.bytes().decode()
-    with capture_logs() as log:
-        client = context(roots)
-    assert "No such file" in log[0]["error"]
-    with pytest.raises(ssl.SSLCertVerificationError):
+    client = context(roots)
+    with capture_logs() as log, pytest.raises(ssl.SSLCertVerificationError):
         perform_in_memory_handshake(server, client, "localhost")
+    assert "No such file" in log[0]["error"]
     write_text_atomically(roots, other)
     with pytest.raises(ssl.SSLCertVerificationError):
         perform_in_memory_handshake(server, client, "localhost")
