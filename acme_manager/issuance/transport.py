@@ -93,7 +93,10 @@ class CaResponse:
     def resolve_url(self, reference: str) -> str:
         """Resolve a URL from this response's headers against the request URL (RFC 9110 section 10.2.2)."""
         try:
-            return str(self.url.join(reference)) if reference else ""
+            if not reference:
+                return ""
+            target = parse_url(reference)
+            return str(target if target.is_absolute_url else self.url.join(target))
         except httpx.InvalidURL:
             return reference  # `send_request` rejects the URL with an explanation
 

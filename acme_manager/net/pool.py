@@ -168,7 +168,7 @@ class HttpConnectionPool(httpx.AsyncBaseTransport):
             return
         self._idle_connections.append(connection)
         while self._idle_connections and (
-            len(self._idle_connections) > self._max_connections or not self._idle_connections[0].is_reusable()
+            len(self._idle_connections) > self._max_connections or self._idle_connections[0].has_expired()
         ):
             self._idle_connections.pop(0).close()
 
@@ -293,9 +293,13 @@ class _HttpConnection:
         complete = http.our_state is h11.DONE and http.their_state is h11.DONE
         return self._keep_alive and complete and not unread and not closed
 
+    def has_expired(self) -> bool:
+        """Return whether the connection has been idle, or open, for too long."""
+        return trio.current_time() >= self._idle_deadline
+
     def is_reusable(self) -> bool:
         """Return whether an idle connection can be reused: not expired, and not readable, which would mean a close."""
-        return trio.current_time() < self._idle_deadline and not self._socket.socket.is_readable()
+        return not self.has_expired() and not self._socket.socket.is_readable()
 
     def close(self) -> None:
         """Close the connection immediately, without a TLS shutdown."""

@@ -429,10 +429,10 @@ def find_x509_extension(
         extensions = read_csr_extensions(document)
     else:
         extensions = document.extensions
-    try:
-        return extensions.get_extension_for_class(extension_type).value
-    except x509.ExtensionNotFound:
-        return None
+    for extension in extensions:  # `get_extension_for_class` is slow: its `isinstance` checks go through ABCMeta
+        if type(extension.value) is extension_type:
+            return extension.value
+    return None
 
 
 def list_subject_alternative_names(

@@ -95,7 +95,7 @@ def list_version_warnings(stored: StoredCertificate, now: datetime) -> list[str]
         certificates = x509.load_pem_x509_certificates(chain.encode())
         names = parse_leaf_certificate(chain).names
         request = Candidate(names=stored.certificate.identifiers)
-        reasons = [flaw.reason for flaw in _compare_with_request(request, chain, names)]
+        reasons = [flaw.reason for flaw in _compare_with_request(request, certificates[0], names)]
         defects = validate_as_client(certificates, now, names=names).defects
         # A client certificate may have its name only in the subject.
         reasons += [
@@ -145,15 +145,16 @@ def _find_flaws(
     names = candidate.names
     if candidate.chain is not None:
         names = parse_leaf_certificate(candidate.chain).names
+        certificates = x509.load_pem_x509_certificates(candidate.chain.encode())
         current_chain = current.chain if current else ""
         if candidate.ca is not None and candidate.ca.kind is CaKind.PRIVATE:
             yield from _check_added_identities(candidate, candidate.chain, current_chain)
-        yield from _compare_with_request(candidate, candidate.chain, names)
+        yield from _compare_with_request(candidate, certificates[0], names)
         if current is not None:
             yield from _compare_with_earlier_versions(current, candidate.chain)
-        yield from _validate_chain(current, candidate, candidate.chain, now)
+        yield from _validate_chain(current, candidate, certificates, names, now)
         if not candidate.trust.knows_roots:
-            yield from _check_completeness(candidate, candidate.chain, current_chain, now)
+            yield from _check_completeness(candidate, certificates, current_chain, now)
         if current is not None:
             yield from _compare_time_left(current, candidate.chain, now)
     lost_names = _list_uncovered(names_in_use, names)
@@ -206,9 +207,10 @@ def _check_added_identities(candidate: Candidate, chain: str, current_chain: str
         yield Flaw(FlawKind.UNREQUESTED_IDENTITY, Hold.ALWAYS, reason)
 
 
-def _compare_with_request(candidate: Candidate, chain: str, leaf_names: Sequence[Identifier]) -> Iterator[Flaw]:
+def _compare_with_request(
+    candidate: Candidate, leaf: x509.Certificate, leaf_names: Sequence[Identifier]
+) -> Iterator[Flaw]:
     """Check that the leaf has the requested key and names, and is not revoked."""
-    leaf = x509.load_pem_x509_certificate(chain.encode())
     if candidate.public_key and encode_public_key_info(leaf) != candidate.public_key:
         yield Flaw(FlawKind.WRONG_KEY, Hold.ALWAYS, "the certificate is for a different key than the CSR")
     if candidate.is_revoked:
@@ -236,12 +238,17 @@ def _compare_with_earlier_versions(current: CurrentVersion, chain: str) -> Itera
         yield Flaw(FlawKind.EARLIER_VERSION, Hold.UNTIL_DEADLINE if delays_expiry else Hold.ALWAYS, reason)
 
 
-def _validate_chain(current: CurrentVersion | None, candidate: Candidate, chain: str, now: datetime) -> Iterator[Flaw]:
+def _validate_chain(
+    current: CurrentVersion | None,
+    candidate: Candidate,
+    certificates: Sequence[x509.Certificate],
+    leaf_names: Sequence[Identifier],
+    now: datetime,
+) -> Iterator[Flaw]:
     """Yield the defects that TLS clients find. If the current leaf has an unusable name too, its users don't mind."""
-    certificates = x509.load_pem_x509_certificates(chain.encode())
     current_chain = current.chain if current else ""
-    leaf_names = read_leaf_names(chain)
-    names = [name for name in candidate.names if name.value in leaf_names]
+    leaf_values = {name.value for name in leaf_names}
+    names = [name for name in candidate.names if name.value in leaf_values]
     defects = validate_as_client(certificates, now, names=names, trust=candidate.trust).defects
     already_unusable = set[str]()
     if defects:
@@ -274,9 +281,10 @@ def _ends_before(leaf: x509.Certificate, current: CurrentVersion | None) -> bool
     return validity is not None and leaf.not_valid_after_utc < validity.end
 
 
-def _check_completeness(candidate: Candidate, chain: str, current_chain: str, now: datetime) -> Iterator[Flaw]:
+def _check_completeness(
+    candidate: Candidate, certificates: Sequence[x509.Certificate], current_chain: str, now: datetime
+) -> Iterator[Flaw]:
     """Check a chain whose roots are unknown. A leaf alone is complete if a root has signed the leaf."""
-    certificates = x509.load_pem_x509_certificates(chain.encode())
     if len(certificates) == 1 and candidate.reaches_trusted_root:
         return
     current_certificates = _parse_if_readable(current_chain)

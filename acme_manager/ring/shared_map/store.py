@@ -88,7 +88,9 @@ class ReplicatedMap:
         if prefix_kind is not None and not self.value_counts[prefix_kind]:
             return
         for bucket in self._buckets:
-            groups = bucket.values() if prefix_kind is None else (bucket.get(prefix_kind, {}),)
+            if prefix_kind is not None and prefix_kind not in bucket:
+                continue
+            groups = bucket.values() if prefix_kind is None else (bucket[prefix_kind],)
             yield from [
                 (entry.key, entry.value)
                 for entries_of_kind in groups

@@ -171,8 +171,11 @@ class StorageGuardDriver:
 
     def get_data_format(self) -> int:
         """Return the format version to write: the newest that storage is known to use, if this program can read it."""
+        stored_identity = None if self.error else self.view.identity
+        if stored_identity is not None and stored_identity.format >= self._max_readable_format:
+            return self._max_readable_format  # the usual case, in which the watermark need not be parsed
         watermark = self.watermark
-        identities = (None if self.error else self.view.identity, watermark.identity if watermark else None)
+        identities = (stored_identity, watermark.identity if watermark else None)
         return min(
             self._max_readable_format,
             max((identity.format for identity in identities if identity is not None), default=formats.FIRST),

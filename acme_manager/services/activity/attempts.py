@@ -233,7 +233,7 @@ class IssuanceAttemptLog:
     def get_unsuccessful_attempt(self, key: str) -> Mapping[str, Any] | None:
         """Return a certificate's latest attempt, unless that has succeeded or this node is running it."""
         value = self._shared.get(PREFIX + key)
-        if value is None or key in self._active or not any(marker in value for marker in _UNSUCCESSFUL_MARKERS):
+        if value is None or key in self._active or not _may_have_unsuccessful_attempt(value):
             return None  # there may be an entry for each certificate, and decoding them all would take long
         latest = next(iter(self._entries.get(key) or ()), {})
         try:
@@ -475,8 +475,14 @@ def make_unsuccessful_attempts_table(shared: SharedMap) -> ReplicatedTable[Issua
     return ReplicatedTable(SharedMapRecords(shared, PREFIX, _decode_latest_unsuccessful_attempt))
 
 
+def _may_have_unsuccessful_attempt(value: bytes) -> bool:
+    return any(marker in value for marker in _UNSUCCESSFUL_MARKERS)
+
+
 def _decode_latest_unsuccessful_attempt(_key: str, value: bytes) -> IssuanceAttempt | None:
     """Return the latest attempt of an entry, if it is running or has failed."""
+    if not _may_have_unsuccessful_attempt(value):
+        return None
     attempts = json.loads(value)
     attempt = attempt_from_json(attempts[0]) if attempts else None
     return attempt if attempt is not None and attempt.failed_at is not None else None

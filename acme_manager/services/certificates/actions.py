@@ -222,8 +222,9 @@ class CertificateService(CertificateReader):
 
     def _check_cluster_supports_settings(self, requested: Certificate) -> None:
         """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
+        data_format = self._deps.ring.get_data_format()
         for field in CERTIFICATE_FIELDS:
-            if self._deps.ring.get_data_format() < field.min_format and getattr(requested, field.name):
+            if data_format < field.min_format and getattr(requested, field.name):
                 raise InvalidRequest(
                     f"'{field.name}' can't be set while some nodes run an older release: upgrade all nodes first",
                     field.name,

@@ -492,7 +492,7 @@ class IssuanceService:
         requested = record.certificate
         leaf, issuer_chain = split_chain(issued.chain)
         cert = issued.chain if requested.bundle else leaf
-        cert_info = parse_leaf_certificate(leaf)
+        cert_info = parse_leaf_certificate(issued.chain)
         issued_at = issued_at or cert_info.estimate_issue_time(self.deps.clock.now())
         expiry = compute_effective_expiry(issued.chain, issued_at)
         certificate = replace(
