@@ -11,7 +11,7 @@ import trio
 
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
-from tests.bench.contenders import BARE, CERTBOT, LEGO, OURS, Contender, Run
+from tests.bench.contenders import BARE, CERTBOT, CONTENDERS, LEGO, OURS, Contender, Run
 from tests.bench.figures import ratio, say, spread, table
 from tests.bench.parts import BenchFailed, Wedged, open_parts, still_issues
 
@@ -122,6 +122,9 @@ def _report(runs: Mapping[str, Sequence[Run]]) -> None:
         bare_cpu_ms = cpu_ms.pop(BARE)
         for name, values in cpu_ms.items():
             say(f"CPU of {name} / bare loop: {ratio(values, bare_cpu_ms, 2)} (target: {_TARGET_CPU_RATIO})")
+    for name in runs.keys() - CONTENDERS.keys():
+        cpu_ratio = ratio([run.cpu_ms for run in runs[OURS]], [run.cpu_ms for run in runs[name]], 2)
+        say(f"CPU of {OURS} / {name}: {cpu_ratio}")
     say(f"CPU of our server per certificate: {spread([run.cpu_ms for run in runs[OURS]])} ms")
 
 
