@@ -29,8 +29,8 @@ _WORDS_BY_PLACEHOLDER = {
     "certificate CODE": (
         *("expired", "revoked", "untrusted", "failing", "late", "key_disclosed", "manual_renewal", "no_issuer"),
         "unrenewable",
-        *("not_served", "old_served", "not_installed", "request_failed", "removed", "held", "unknown", "waiting"),
-        *("due", "renewing", "arriving", "issued", "unseen", "fine"),
+        *("not_served", "old_served", "not_installed", "request_failed", "removed", "held", "paused", "unknown"),
+        *("waiting", "due", "renewing", "arriving", "issued", "unseen", "fine"),
     ),
     "certificate LEVEL": ("outage", "at_risk", "not_verified", "healthy"),
     "token SCOPE": ("create", "read", "update", "delete", "report"),

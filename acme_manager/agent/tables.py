@@ -45,6 +45,7 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     days_left: int | None = None
     next_renewal: str | None = None
     renewed_manually: bool = False  # `next_renewal` is then only the date of the first reminder
+    renewal_paused: bool = False
     installed: str | None = None
     served: str | None = None
     verification: str | None = None  # a code for `served`, for scripts
@@ -68,7 +69,8 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
         certificate=identity,
         names=names,
         days_left=days_left,
-        next_renewal=renewal,
+        next_renewal=None if server_certificate.renewal_paused else renewal,
+        renewal_paused=server_certificate.renewal_paused,
         renewed_manually=server_certificate.imported,
     )
 
@@ -82,9 +84,12 @@ def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None
     """Print a table of certificates; columns without any values are left out."""
     if not as_json:
         rows = [replace(row, next_renewal="manual") if row.renewed_manually else row for row in rows]
+        rows = [replace(row, next_renewal="paused") if row.renewal_paused else row for row in rows]
     row_dicts = [msgspec.structs.asdict(row) for row in rows]
     columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
-    print_table_or_json(row_dicts, [name for name in columns if name != "renewed_manually"], as_json=as_json)
+    print_table_or_json(
+        row_dicts, [name for name in columns if name not in {"renewed_manually", "renewal_paused"}], as_json=as_json
+    )
 
 
 def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:

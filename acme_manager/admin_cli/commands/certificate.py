@@ -15,6 +15,7 @@ from acme_manager.admin_cli.commands import (
     certificate_download,
     certificate_import,
     certificate_order,
+    certificate_pause,
     certificate_rename,
     certificate_revocation,
 )
@@ -261,7 +262,7 @@ def _print_summary(details: JsonObject) -> None:
             ("Expires", format_time_with_distance(details["expires_at"])),
             (
                 "First reminder" if details["settings"].get("imported") else "Renewal",
-                format_time_with_distance(details["renews_at"]),
+                "paused" if renewal.get("code") == "paused" else format_time_with_distance(details["renews_at"]),
             ),
             ("Renewal reason", renewal.get("reason")),
             ("Renewal note", details["settings"].get("renewal_note")),
@@ -299,6 +300,8 @@ for _command in (
     certificate_order.update_certificate,
     certificate_rename.rename_certificate,
     certificate_order.renew_certificate,
+    certificate_pause.pause_renewal,
+    certificate_pause.resume_renewal,
     certificate_order.cancel_order,
     certificate_import.import_certificate,
     certificate_import.print_csr,

@@ -71,7 +71,7 @@ _SPIFFE_SCHEME = "spiffe://"
 _SETTING_FIELDS = ("csr", "renewal_note", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 _CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
 _ZERO_RENEWAL_DAYS_ADVICE = (
-    "0 renews just before expiry, with little time for retries. To stop renewals, delete the certificate."
+    "0 renews just before expiry, with little time for retries. To stop renewals, use 'certificate pause'."
 )
 
 _skip_checks_option = click.option(

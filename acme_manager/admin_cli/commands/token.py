@@ -112,6 +112,29 @@ def _describe_token(token: JsonObject) -> str:
     return format_with_owner(f"the token {token.get('token_name') or token['id']}", token["username"])
 
 
+def _fetch_usage(client: ApiClient, token_id: str) -> JsonObject | None:
+    """Return a token's usage; None if the server is too old to report it."""
+    try:
+        return dict(client.get(build_path("token", token_id, "usage")))
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return None
+
+
+def _describe_usage(usage: JsonObject | None) -> list[tuple[str, str]]:
+    if usage is None:
+        return []
+    downloads = ", ".join(usage["certificate_names"]) or "no certificates"
+    unlisted_count = usage["certificate_count"] - len(usage["certificate_names"])
+    if unlisted_count:
+        downloads += f" and {unlisted_count:,} more"
+    last_use = "no use recorded in the last month"
+    if usage["last_used_at"]:
+        last_use = f"around {usage['last_used_at'].partition('T')[0]}"
+    return [("Can download", downloads), ("Last used", last_use)]
+
+
 def _describe_scopes(token: JsonObject) -> str:
     return " ".join(f"{SCOPE_DESCRIPTIONS.get(scope, scope)}." for scope in token.get("scope") or ())
 
@@ -161,9 +184,13 @@ def list_tokens(session: Session, /, words: tuple[str, ...], limit: int | None, 
 @click.argument("reference", metavar="[TOKEN]", required=False)
 @click.pass_obj
 def show_token(session: Session, reference: str | None) -> None:
-    """Show the settings of an API token."""
+    """Show the settings of an API token.
+
+    With TOKEN, also show which certificates the token can download, and its last use.
+    """
     if reference is not None:
         token = find_token(session.admin_client, reference)
+        token["usage"] = _fetch_usage(session.admin_client, token["id"])
     elif session.context.token:
         token = {"id": session.token_client.get("/whoami")["token_id"], **session.token_client.get("/token/self")}
         token.pop("tokenHash", None)
@@ -189,6 +216,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Orders per window", token.get("rate_limit_max_requests")),
             ("Created by", token.get("created_by", "unknown")),
             ("Permissions", _describe_scopes(token)),
+            *_describe_usage(token.get("usage")),
         ]
     )
 

@@ -19,6 +19,7 @@ from acme_manager.actions.access.token_schemas import (
     token_to_api_json,
     token_to_json_without_hash,
 )
+from acme_manager.actions.access.token_usage import TokenUsageResponse, describe_token_usage
 from acme_manager.actions.access.tokens import (
     add_token_owner_to_audit_entry,
     audit_ended_acme_accounts,
@@ -379,6 +380,14 @@ async def read_token(token_id: str) -> Response:
         ),
         token,
     )
+
+
+@routes.get("/<token_id>/usage")
+@describe_route({200: TokenUsageResponse}, security=API_KEY_SCHEME, problems=(401, 404, 503))
+async def read_token_usage(token_id: str) -> Response:
+    """Show which certificates an API token can download, and its last use."""
+    require_api_key()
+    return json_response(await describe_token_usage(current_services().access.tokens.get_token(token_id)))
 
 
 @routes.delete("/<token_id>")

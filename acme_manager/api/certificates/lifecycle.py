@@ -253,6 +253,47 @@ async def renew_certificate() -> Response:
     return await _build_write_response(renewed, viewer, 200, impact=impact)
 
 
+@routes.post("/pause")
+@describe_route(
+    {204: Nothing}, body=RenewParams, query=OwnerQuery, security=ANY_CALLER, problems=(*WRITE_PROBLEMS, 403, 404, 412)
+)
+@runs_on_leader("certificate.pause")
+async def pause_renewal() -> Response:
+    """Pause the automatic renewal of a certificate.
+
+    Sets `renewal_paused`, which edits and manual renewals keep. A revoked certificate is still replaced, and key
+    replacements and bulk operations still apply. Requires the scope `update`.
+    """
+    return await _set_renewal_paused(paused=True)
+
+
+@routes.post("/resume")
+@describe_route(
+    {204: Nothing}, body=RenewParams, query=OwnerQuery, security=ANY_CALLER, problems=(*WRITE_PROBLEMS, 403, 404, 412)
+)
+@runs_on_leader("certificate.resume")
+async def resume_renewal() -> Response:
+    """Resume the automatic renewal of a certificate.
+
+    A renewal that is due starts at once. Requires the scope `update`.
+    """
+    return await _set_renewal_paused(paused=False)
+
+
+async def _set_renewal_paused(*, paused: bool) -> Response:
+    viewer = authenticate_api_caller()
+    params = await read_json_body(RenewParams, strict=True)
+    _set_request_certificate_names(params.issuer, params.domain, params.name, include_empty=False)
+    owner = authorize_and_set_request_owner(viewer, Scope.UPDATE)
+    await current_services().certificates.actions.set_renewal_paused(
+        None if viewer.admin else viewer.get_acting_token(owner),
+        params.to_certificate_id(owner),
+        paused=paused,
+        versions=current_request().if_match_versions,
+    )
+    return Response(b"", 204)
+
+
 @routes.post("/restore")
 @describe_route(
     {200: CertificateResponse},

@@ -54,6 +54,8 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.request": AuditActionDescription("Requested a certificate", _CERTIFICATE),
     "certificate.update": AuditActionDescription("Edited a certificate", _CERTIFICATE, "the changed fields"),
     "certificate.renew": AuditActionDescription("Renewed a certificate", _CERTIFICATE),
+    "certificate.pause": AuditActionDescription("Paused automatic renewal", _CERTIFICATE),
+    "certificate.resume": AuditActionDescription("Resumed automatic renewal", _CERTIFICATE),
     ISSUE_ACTION: AuditActionDescription("Issued a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.import": AuditActionDescription("Imported a certificate", _CERTIFICATE, "the accepted warnings"),
     "certificate.csr": AuditActionDescription("Requested a CSR", _CERTIFICATE),

@@ -164,6 +164,7 @@ class Certificate(
     ca: str = ""  # the ID of the CA that issued this version; empty if imported, and in records of earlier releases
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
     uid: str = ""  # empty before the first version, and in records from before format 28: compare `ref.uid`
+    renewal_paused: bool = False  # no request sets this field: each version inherits it from the previous version
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))

@@ -48,6 +48,7 @@ class VersionedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     has_acme_client: bool = False  # whether an ACME client has the key
     replaces: str = ""  # the serial number that the client declared as replaced
     keeps_key: bool = False  # whether the version has a private key that renewals are to reuse
+    renewal_paused: bool = False
 
 
 class CleanupSecretVersion(msgspec.Struct, frozen=True, kw_only=True):
@@ -208,6 +209,8 @@ def _decide_live_version_cleanup(
         return _build_keep_decision(version, "it is the current version")
     if content.keeps_key:
         return _build_keep_decision(version, "it is the current version, and has the key that 'reuse_key' keeps")
+    if content.renewal_paused:
+        return _build_keep_decision(version, "it is the current version, and its renewal is paused")
     overdue = content.renewal is not None and content.renewal <= now
     if content.not_after > now and not overdue:
         return _build_keep_decision(version, "it is the current version, and not overdue for renewal")

@@ -103,6 +103,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 29 | invited users; older nodes would refuse their API keys, and would not remove a user who is offboarded |
 | 29 | silences have `includes_consequences`; older leaders would drop the field |
 | 30 | an edit that waits for approval can have `move_to`; older leaders would drop the field |
+| 30 | certificates have `renewal_paused`; older leaders would drop the field, and renew the certificate |
 """
 
 from __future__ import annotations
@@ -176,6 +177,7 @@ ALERT_LEVELS = 29
 USERS = 29
 AUDIT_KEY_HASHES = 29
 MOVE_BY_EDIT = 30
+RENEWAL_PAUSE = 30
 NEWEST = 30
 
 RECORD_OWNER = ".acme-manager"

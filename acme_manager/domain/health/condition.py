@@ -28,6 +28,7 @@ from acme_manager.domain.renewal.plan import (
 
 # Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
 _MAX_GRACE_PERIOD = timedelta(hours=1)
+_MAX_PAUSE_WARNING_PERIOD = timedelta(days=30)
 FAILED_REQUEST_RETENTION = timedelta(days=3)  # how long a failed request is shown
 MAX_ATTEMPT_DURATION = timedelta(hours=1)
 """An attempt that has run this long counts as ended, whatever its record says: its node has died."""
@@ -114,6 +115,7 @@ class ConditionCode(enum.StrEnum):
     REQUEST_FAILED = "request_failed"  # a request to create or edit the certificate has failed
     REMOVED = "removed"  # removed from storage externally; no existing certificate has this code
     HELD = "held"  # on hold for a bulk operation
+    PAUSED = "paused"  # a user has paused automatic renewal
     UNKNOWN = "unknown"  # no readable expiry date
     WAITING = "waiting"  # for a rate limit of its CA, or for an allowed time
     DUE = "due"
@@ -210,6 +212,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     is_renewed_manually: bool = False  # a person has to import the next version
     renewal_note: str = ""  # for that person
     expires_with_ca: bool = False  # `validity` ends with the CA certificate, before the leaf's own expiry
+    is_paused: bool = False  # a user has paused automatic renewal, and nothing overrides the pause
     hold_reason: str = ""  # why a bulk operation has put the renewal on hold
     awaits_revocation: bool = False  # a bulk operation has to revoke and delete the certificate
     revoked: bool = False  # because the private key may be compromised
@@ -248,6 +251,13 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         if self.has_acme_client and self.validity is not None:
             return compute_acme_client_overdue_time(self.validity, self.plan)
         return max(self.plan.end, self.plan.due + self.grace)
+
+    @property
+    def pause_warning_at(self) -> datetime | None:
+        """When a paused renewal becomes a problem: a quarter of the lifetime before expiry, at most 30 days."""
+        if not self.is_paused or self.validity is None:
+            return None
+        return self.validity.end - min(self.validity.length / 4, _MAX_PAUSE_WARNING_PERIOD)
 
     @property
     def deployment_deadline(self) -> datetime | None:
@@ -309,7 +319,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         """Yield every time at which the condition can change although the inputs don't."""
         yield from (self.window_end, self.overdue_at, self.deployment_deadline, self.predecessor_expires_at)
         if self.validity is not None:
-            yield self.validity.end
+            yield from (self.validity.end, self.pause_warning_at)
         if self.plan is not None:
             yield self.plan.due
         if self.attempt is not None and self.attempt.failed_at is not None:

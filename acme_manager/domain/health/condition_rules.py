@@ -442,6 +442,27 @@ def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> Certificat
     )
 
 
+def _check_expiring_while_paused(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.validity is None or inputs.pause_warning_at is None or now < inputs.pause_warning_at:
+        return None
+    sentence = _PAUSED_SENTENCE
+    if now < inputs.validity.end:
+        sentence = f"The certificate expires on {format_utc_time(inputs.validity.end)}. {sentence}"
+    return CertificateCondition(
+        code=ConditionCode.PAUSED,
+        severity=_compute_blocked_renewal_severity(inputs, now),
+        sentence=sentence,
+        advice=load_runbook_entries()["renewal paused"].advice,
+        runbook_key="renewal paused",
+    )
+
+
+def _check_renewal_paused(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    if not inputs.is_paused:
+        return None
+    return CertificateCondition(code=ConditionCode.PAUSED, severity=Severity.QUIET, sentence=_PAUSED_SENTENCE)
+
+
 def _check_renewal_due(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     if inputs.plan is None or inputs.plan.due > now or inputs.is_renewed_manually:
         return None
@@ -526,6 +547,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_key_disclosed,
     _check_unrenewable,
     _check_manual_renewal_due,
+    _check_expiring_while_paused,
     _check_renewal_waiting,
     _check_renewal_overdue,
     _check_deployment_overdue,
@@ -533,6 +555,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_renewal_on_hold,
     _check_renewal_due,
     _check_expiry_unknown,
+    _check_renewal_paused,
     _check_deployment_in_progress,
     _build_healthy_condition,
 )
@@ -581,6 +604,7 @@ _NEW_KEY_AFTER_EXPOSURE = (
 )
 UNRENEWABLE_SENTENCE = "The certificate can't be renewed with the current settings."
 EXPIRED_SENTENCE = "The certificate has expired."
+_PAUSED_SENTENCE = "Automatic renewal is paused."
 _RENEW_NOW_ADVICE = "Renew the certificate now, or wait for the next automatic attempt."
 
 

@@ -41,7 +41,13 @@ _MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
 _PURCHASE_WARNING_SECONDS = 28 * SECONDS_PER_DAY
 
 _STUCK_RENEWAL_CODES = frozenset(
-    {ConditionCode.FAILING, ConditionCode.NO_ISSUER, ConditionCode.UNRENEWABLE, ConditionCode.HELD}
+    {
+        ConditionCode.FAILING,
+        ConditionCode.NO_ISSUER,
+        ConditionCode.UNRENEWABLE,
+        ConditionCode.HELD,
+        ConditionCode.PAUSED,
+    }
 )
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 

@@ -38,8 +38,9 @@ def describe_health(health: Health) -> Status:
 
 
 def describe_certificate(health: Health, condition: CertificateCondition) -> Status:
-    """Return a certificate's status. Without a risk, the reason is any work in progress or failed request."""
-    if health.reasons or condition.severity in {Severity.GOOD, Severity.QUIET}:
+    """Return a certificate's status. Without a risk, the reason is any work in progress, failed request or pause."""
+    is_routine = condition.severity in {Severity.GOOD, Severity.QUIET} and condition.code is not ConditionCode.PAUSED
+    if health.reasons or is_routine:
         return describe_health(health)
     return Status(health.level.severity, health.level.label, get_condition_label(condition.code), condition.sentence)
 

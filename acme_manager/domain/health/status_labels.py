@@ -34,6 +34,7 @@ CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
     ConditionCode.REQUEST_FAILED: (Severity.WARN, "Request failed"),
     ConditionCode.REMOVED: (Severity.WARN, "Removed from storage"),
     ConditionCode.HELD: (Severity.WARN, "Renewal on hold"),
+    ConditionCode.PAUSED: (Severity.QUIET, "Renewal paused"),
     ConditionCode.UNKNOWN: (Severity.WARN, "Unknown expiry"),
     ConditionCode.WAITING: (Severity.BUSY, "Renewal waiting"),
     ConditionCode.DUE: (Severity.BUSY, "Renewal due"),

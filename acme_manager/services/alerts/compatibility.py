@@ -28,7 +28,14 @@ _KINDS_FROM_LEAST_TO_WORST = (
     ConditionCode.REVOKED,
 )
 _RENEWAL_CODES = frozenset(
-    {ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING, ConditionCode.UNRENEWABLE}
+    {
+        ConditionCode.EXPIRED,
+        ConditionCode.FAILING,
+        ConditionCode.LATE,
+        ConditionCode.WAITING,
+        ConditionCode.UNRENEWABLE,
+        ConditionCode.PAUSED,
+    }
 )
 
 

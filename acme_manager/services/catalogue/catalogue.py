@@ -274,12 +274,14 @@ class CatalogueRowCache:
         deployments = self.reports.get_deployment_totals(certificate)
         hosts = _OWN_CERTIFICATE_HOSTS if is_server_certificate(certificate) else deployments.hosts_by_status
         has_outdated_hosts = any(use.is_outdated for use in hosts)
+        is_paused = self.plans.is_paused(certificate)
         return ConditionInputs(
             validity=get_validity_period(certificate),
             plan=self.plans.plan_renewal_or_none(certificate, now),
             renewal=self.state.get_renewal_state(certificate),
             issuer=requirements.move_to or certificate.next_issuer,
-            blocker=self.renewability.find_blocker(certificate),
+            blocker=None if is_paused else self.renewability.find_blocker(certificate),
+            is_paused=is_paused,
             has_acme_client=bool(certificate.acme_account),
             is_renewed_manually=certificate.imported and not requirements.move_to,
             renewal_note=certificate.renewal_note,

@@ -559,7 +559,9 @@ def _build_metrics_row(
 def _compute_original_renewal_plan(
     certificate: Certificate, renewal: RenewalState, policy: RenewalPolicy, now: datetime
 ) -> RenewalPlan | None:
-    """Return the renewal plan without the delays that failed attempts add."""
+    """Return the renewal plan without the delays that failed attempts add; None if the renewal is paused."""
+    if certificate.renewal_paused:
+        return None
     try:
         return plan_renewal(certificate, RenewalState(leaf=renewal.leaf, ari=renewal.ari), policy, now)
     except (OverflowError, ValueError):  # close to the limits of datetime, such as Go's zero time in a foreign record

@@ -694,6 +694,35 @@ class CertificateService(CertificateReader):
             id.key, "labels", lambda _: self._write_metadata(id, apply_labels), beside=True
         )
 
+    async def set_renewal_paused(
+        self, caller: Token | None, id: CertificateId, *, paused: bool, versions: Container[str] | None = None
+    ) -> StoredCertificate:
+        """Pause or resume automatic renewal. An order in progress continues. `versions` is as for `update`.
+
+        Raises CertificateNotFound, NameNotAllowed, InvalidRequest, EditConflict.
+        """
+
+        def apply_pause(current: Certificate) -> Certificate:
+            _check_version(current, current, versions)
+            _reject_unpausable_certificate(current)
+            return replace(current, renewal_paused=paused)
+
+        def build_work() -> CertificateJobSpec[StoredCertificate]:
+            current = self.get_for_change(id, caller)
+            if paused and self._deps.ring.get_data_format() < formats.RENEWAL_PAUSE:
+                raise InvalidRequest(
+                    "renewal can't be paused while some nodes run an older release: upgrade all nodes first"
+                )
+            return CertificateJobSpec(
+                id=current.id,
+                signature=("pause", paused),
+                run=lambda _: self._write_metadata(current.id, apply_pause),
+                quick=True,
+                runs_concurrently=True,
+            )
+
+        return await self.validate_and_run(id, build_work)
+
     async def _write_metadata(
         self, id: CertificateId, change: Callable[[Certificate], Certificate]
     ) -> StoredCertificate:
@@ -756,6 +785,15 @@ def _reject_acme_client_certificate(certificate: Certificate) -> None:
             "certificate with that client",
             "name",
         )
+
+
+def _reject_unpausable_certificate(certificate: Certificate) -> None:
+    if is_server_certificate(certificate):
+        raise InvalidRequest("the server's own certificate is always renewed, because clients need it to connect")
+    if certificate.imported:
+        raise InvalidRequest("an imported certificate has no automatic renewal: to stop a reminder, silence its alert")
+    if certificate.acme_account:
+        raise InvalidRequest("an ACME client renews this certificate: pause or resume the renewal in that client")
 
 
 def _choose_revocation_reason(

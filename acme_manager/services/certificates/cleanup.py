@@ -477,6 +477,7 @@ class CleanupScanner:
             renewal=None if certificate.acme_account else renewal,  # its client decides when
             has_acme_client=bool(certificate.acme_account),
             replaces=certificate.acme_replaces,
+            renewal_paused=certificate.renewal_paused,
             keeps_key=certificate.reuse_key and bool(stored.private_key),
         )
 

@@ -167,6 +167,7 @@ def build_reissue_request(current: Certificate) -> Certificate:
         others="",
         imported=False,
         expires_with_ca=False,
+        renewal_paused=False,
         renewal_count=current.renewal_count + 1,
     )
 

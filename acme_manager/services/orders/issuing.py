@@ -516,7 +516,9 @@ class IssuanceService:
         )
         replaced = current.certificate if current else self.deps.state.certificates.get(requested.key)
         uid = choose_uid(certificate, replaced, self.deps.ring.get_data_format())
-        certificate = replace(certificate, issued_at=effective_issued_at, uid=uid)
+        is_renewed_by_server = not (certificate.imported or certificate.acme_account)
+        paused = is_renewed_by_server and replaced is not None and replaced.renewal_paused
+        certificate = replace(certificate, issued_at=effective_issued_at, uid=uid, renewal_paused=paused)
         due = compute_renewal_date(certificate, self.deps.context.settings.common.cert_days_renewal)
         return StoredCertificate(
             certificate=replace(certificate, renewal_date=due),

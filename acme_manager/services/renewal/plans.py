@@ -96,13 +96,21 @@ class RenewalPlanner:
         return inputs
 
     def plan_renewal(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
-        """Return when to renew a certificate; None if it has no expiry date or a bulk operation holds it back."""
+        """Return when to renew a certificate; None if it has no expiry date, or its renewal is paused or on hold."""
         return self._plan_with_requirements(certificate, self._state.bulk_requirements_for(certificate), now)
+
+    def is_paused(self, certificate: Certificate) -> bool:
+        """Return True if the renewal is paused, and nothing overrides the pause."""
+        return certificate.renewal_paused and _is_pause_in_effect(
+            certificate, self._state.get_renewal_state(certificate), self._state.bulk_requirements_for(certificate)
+        )
 
     def _plan_with_requirements(
         self, certificate: Certificate, requirements: BulkOperationRequirements, now: datetime
     ) -> RenewalPlan | None:
         state = self._state.get_renewal_state(certificate)
+        if _is_pause_in_effect(certificate, state, requirements):
+            return None
         policy = self.policy
         if requirements.force_reason:
             forced_at = from_unix_milliseconds(requirements.scheduled_at) if requirements.scheduled_at else None
@@ -205,6 +213,13 @@ class RenewalPlanner:
         return bool(certificate.acme_account) or certificate.imported or issuer in self._settings.config.issuers
 
 
+def _is_pause_in_effect(certificate: Certificate, state: RenewalState, requirements: BulkOperationRequirements) -> bool:
+    """Return True if the renewal is paused. Revocations, defects, leaked keys and bulk operations override a pause."""
+    if not certificate.renewal_paused or requirements.force_reason or requirements.hold_reason:
+        return False
+    return not (certificate.revoked_at or state.is_unusable or state.forced or state.cause == REFUSED_KEY)
+
+
 def _build_renewal_json(
     certificate: Certificate,
     state: RenewalState,
@@ -217,6 +232,8 @@ def _build_renewal_json(
     view: dict[str, Any] = {}
     if requirements.hold_reason:
         view |= {"code": "held", "reason": requirements.hold_reason}
+    elif _is_pause_in_effect(certificate, state, requirements):
+        view |= {"code": "paused", "reason": "automatic renewal is paused until someone resumes it"}
     elif planned is None:
         view |= {
             "code": "unknown",

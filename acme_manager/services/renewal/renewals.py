@@ -28,6 +28,7 @@ from acme_manager.domain.orders.causes import (
     FailureRecovery,
     IssuanceFailureCause,
     classify_issuance_error,
+    clear_renewal_failures,
     compute_renewal_retry_delay,
     record_renewal_failure,
 )
@@ -262,12 +263,7 @@ class RenewalScheduler:
             self._timetable.remove(key)
             self._retry_not_before.pop(key, None)
             return
-        renewal = self._state.get_renewal_state(certificate)
-        if renewal.retry_at is not None:
-            corrected = renewal.without_future_attempts(now)
-            if corrected is not renewal:
-                self._publish_renewal_state(key, corrected)
-                self._discarded_failure_count += 1
+        self._discard_obsolete_failures(certificate, now)
         if key in self._paced and self._is_urgent(certificate, now):
             self._paced.remove(key)
             for queue in self._queues.values():
@@ -286,6 +282,17 @@ class RenewalScheduler:
             self._timetable.schedule(key, min(times).timestamp())
         else:
             self._timetable.remove(key)
+
+    def _discard_obsolete_failures(self, certificate: Certificate, now: datetime) -> None:
+        """Discard the failures of a paused renewal, and failures that are dated in the future."""
+        renewal = self._state.get_renewal_state(certificate)
+        if (renewal.error or renewal.waits_for) and self._plans.is_paused(certificate):
+            self._publish_renewal_state(certificate.key, replace(clear_renewal_failures(renewal), waits_for=""))
+        elif renewal.retry_at is not None:
+            corrected = renewal.without_future_attempts(now)
+            if corrected is not renewal:
+                self._publish_renewal_state(certificate.key, corrected)
+                self._discarded_failure_count += 1
 
     def _plan_if_schedulable(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
         """Return a certificate's plan; None if an ACME client renews it, or if it is already queued or in progress."""

@@ -12,6 +12,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.token_schemas import token_to_json_without_hash
+from acme_manager.actions.access.token_usage import describe_token_usage
 from acme_manager.actions.access.tokens import (
     can_open_token_page,
     filter_tokens_by_creator,
@@ -152,6 +153,7 @@ async def show_token_page() -> Response:
         viewer,
         token_to_json_without_hash(token, public=False),
         row=row,
+        usage=await describe_token_usage(token),
         unknown_issuers=list_unknown_issuers(token),
     )
 

@@ -424,6 +424,26 @@ async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
     return redirect_to(build_certificate_page_url(renewed_id, flash="renewing"))
 
 
+@form_handler(routes, "certificate-pause", "certificate.pause")
+async def submit_pause_renewal(viewer: Viewer, form: Form) -> Response:
+    """Pause the certificate's automatic renewal, and go to its page."""
+    return await _set_renewal_paused(viewer, form, paused=True)
+
+
+@form_handler(routes, "certificate-resume", "certificate.resume")
+async def submit_resume_renewal(viewer: Viewer, form: Form) -> Response:
+    """Resume the certificate's automatic renewal, and go to its page."""
+    return await _set_renewal_paused(viewer, form, paused=False)
+
+
+async def _set_renewal_paused(viewer: Viewer, form: Form, *, paused: bool) -> Response:
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
+    caller = None if viewer.admin else viewer.get_acting_token(certificate.owner)
+    await current_services().certificates.actions.set_renewal_paused(caller, certificate.id, paused=paused)
+    flash = "renewal-paused" if paused else "renewal-resumed"
+    return redirect_to(build_certificate_page_url(certificate.id, flash=flash))
+
+
 @form_handler(routes, "certificate-renew-check", any_node=True)
 async def show_renewal_check(viewer: Viewer, form: Form) -> Response:
     """Test the renewal without an order, and show the results."""

@@ -8,6 +8,7 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import can_move_from_issuer
 from acme_manager.actions.certificates.private_keys import explain_unavailable_key
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.certificate import is_server_certificate
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.problems.problem import Fix, FixStep
 from acme_manager.services.catalogue.views import CatalogueEntry
@@ -21,6 +22,7 @@ class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):
     key_refusal: str  # why the viewer can't download the private key
     update: bool
     renew: bool
+    pause: bool
     move: bool
     delete: bool
     dismiss: bool
@@ -40,6 +42,7 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
         key_refusal=key_refusal,
         update=may_update,
         renew=may_update and not is_ordering and is_renewed_by_server,
+        pause=may_update and is_renewed_by_server and not is_server_certificate(certificate),
         move=may_update and is_renewed_by_server and can_move_from_issuer(viewer, certificate.next_issuer),
         delete=has_session and viewer.can_change_certificate(Scope.DELETE, entry.id),
         dismiss=has_session and viewer.can_change_certificate(Scope.CREATE, entry.id),

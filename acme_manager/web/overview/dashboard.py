@@ -258,6 +258,7 @@ def _summarize_deployment_status(overview: DashboardOverview) -> str:
         (ConditionCode.ARRIVING, "certificate is being deployed", "certificates are being deployed"),
         (ConditionCode.ISSUED, "certificate was just issued", "certificates were just issued"),
         (ConditionCode.UNSEEN, "certificate is not verified on any host", "certificates are not verified on any host"),
+        (ConditionCode.PAUSED, "renewal is paused", "renewals are paused"),
     )
     summary = "; ".join(
         format_count(overview.counts[code], singular, plural)

@@ -58,6 +58,8 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "silence-ended": "The silence has ended.",
     "retrying": "All certificates that failed with this error are being retried, within the CAs' rate limits.",
     "renewing": "The renewal has started. The current certificate stays in use until the new one is ready.",
+    "renewal-paused": "Automatic renewal has been paused. To undo, select Resume renewal in the More menu.",
+    "renewal-resumed": "Automatic renewal has been resumed.",
     "changed": "The certificate has been updated.",
     "changing": "A new certificate has been ordered. Your changes apply once it is issued.",
     "imported": "The certificate has been imported.",

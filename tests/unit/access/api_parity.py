@@ -36,6 +36,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /certificate-update": ["PUT /certificate"],
     "POST /certificate-update-check": ["POST /certificate/update/check"],
     "POST /certificate-renew-check": ["POST /certificate/renew/check"],
+    "POST /certificate-pause": ["POST /certificate/pause"],
+    "POST /certificate-resume": ["POST /certificate/resume"],
     "POST /certificate-renew": ["POST /certificate/renew", "POST /certificate/renew/check"],
     "POST /certificate-import": ["POST /certificate/import"],
     "POST /certificate-automate": ["POST /certificate/automate"],
@@ -116,7 +118,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /root-retire": ["POST /issuers/{name}/roots/retire"],
     # Tokens, teams and ACME clients
     "GET /tokens": ["GET /token"],
-    "GET /token": ["GET /token/{token_id}"],
+    "GET /token": ["GET /token/{token_id}", "GET /token/{token_id}/usage"],
     "POST /token-create": ["POST /token"],
     "POST /token-replace": ["PUT /token"],
     "GET /token-rotate": ["GET /token/{token_id}/acme-accounts/active"],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from contextlib import asynccontextmanager
 
@@ -255,6 +256,52 @@ async def test_cli_renames_and_undoes_without_an_order():
         await site.run(output.partition("run: acme-manager ")[2].splitlines()[0])
         assert site.find()
         assert len(site.api.world.ca.placed) == 1
+
+
+async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
+    async with open_site() as site, audited(site.api):
+        with site.api.services.catalogue.certificates.watch_state():
+            await site.request("cli", DOMAIN)
+            undo = (await site.run(f"certificate pause {DOMAIN}")).partition("run: acme-manager ")[2]
+            resources = tmp_path / "resources.yml"
+            resources.write_text(f"version: 1\ncertificates: [{{domain: {DOMAIN}, issuer: test, days: 60}}]")
+            await site.run(f"apply -f {resources} --yes")
+            assert site.find().days == 60
+            await site.run(f"certificate rename {DOMAIN} web")
+            await site.run("certificate rename web --no-name")
+            for line in ("certificate list --status paused", f"certificate show {DOMAIN}"):
+                assert "Renewal paused" in await site.run(line)
+            browser = await administrator(site.api)
+            for address in ("", "certificates", EDIT_PAGE.replace("-update", "")):
+                page = await browser.get(address)
+                assert "Renewal paused" in page.text
+                assert "Not planned" not in page.text
+            page = await browser.follow(await browser.submit(page.form("certificate-resume")))
+            assert not site.find().renewal_paused
+            await browser.submit(page.form("certificate-pause"))
+            assert site.find().renewal_paused
+            await site.run(undo)
+            assert not site.find().renewal_paused
+            for action in ("certificate.pause", "certificate.resume"):
+                entries = site.api.world.audit.recent_entries_for_action(action)
+                assert [entry.object for entry in entries] == [site.find().key] * 2
+
+
+@pytest.mark.parametrize("scope", ["read", "update"])
+async def test_token_shows_its_downloads_and_last_use(scope):
+    async with open_site() as site:
+        await site.request("cli", DOMAIN)
+        await site.run("certificate request other.example.com --skip-checks")
+        await site.run(f"token create ci --scope {scope} --domain *.example.org")
+        assert "no use recorded" in await site.run("token show ci")
+        token_id = json.loads(await site.run("token show ci --json"))["id"]
+        site.api.services.activity.fetches.record_token_use(token_id)
+        await site.api.services.activity.fetches.flush()
+        page = await (await administrator(site.api)).get(f"token?id={token_id}")
+        for text in (page.text, await site.run("token show ci")):
+            assert (DOMAIN in text) == (scope == "read")
+            assert "other.example.com" not in text
+            assert "around 20" in text.lower()
 
 
 async def test_edit_form_renames_without_an_order():

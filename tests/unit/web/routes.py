@@ -214,6 +214,8 @@ POSTS: Mapping[str, Post] = {
     ),
     "ui_certificate_changes.submit_update_certificate": Post(who=Role.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
     "ui_certificate_changes.show_certificate_update_preview": Post(who=Role.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
+    "ui_certificate.submit_pause_renewal": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_certificate.submit_resume_renewal": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate.submit_renew_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate.show_renewal_check": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate.submit_revoke_earlier_versions": Post(who=Role.SCOPED, fields=_PLAIN),

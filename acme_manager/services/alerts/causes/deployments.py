@@ -29,6 +29,7 @@ _ENDPOINT_SYMPTOMS = {
     ConditionCode.EXPIRED: {EndpointProblemCode.EXPIRING},
     ConditionCode.FAILING: {EndpointProblemCode.EXPIRING},
     ConditionCode.LATE: {EndpointProblemCode.EXPIRING},
+    ConditionCode.PAUSED: {EndpointProblemCode.EXPIRING},
     ConditionCode.MANUAL_RENEWAL: {EndpointProblemCode.EXPIRING},
     ConditionCode.NO_ISSUER: {EndpointProblemCode.EXPIRING},
     ConditionCode.UNRENEWABLE: {EndpointProblemCode.EXPIRING},

@@ -61,6 +61,7 @@ UNTESTED = {
     **dict.fromkeys(("failed rule", "renewal blocked"), "tests/unit/services/alerts/test_rules.py covers it"),
     **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/api/test_forecast.py covers it"),
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
+    "renewal paused": "tests/unit/services/renewal/test_pause.py follows the advice",
     "manual renewal": "tests/unit/services/imports/test_reminders.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
 }

@@ -39,6 +39,7 @@ def iter_inputs() -> Iterator[ConditionInputs]:
     base = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le")
     yield base
     yield replace(base, validity=None, plan=None)
+    yield replace(base, plan=None, is_paused=True)
     yield replace(base, hold_reason="operation 7 revokes it")
     yield replace(base, renewal=RenewalState(waits_for="50 certificates per 7d"))
     yield replace(base, renewal=RenewalState(defect="its CA has expired"))

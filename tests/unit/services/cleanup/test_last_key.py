@@ -74,6 +74,17 @@ async def test_last_version_keeps_a_reused_key():
         assert (cleaning.revoked, await cleaning.destroyed(PATH)) == ([], [])
 
 
+async def test_paused_certificate_is_neither_revoked_nor_destroyed():
+    async with open_cleaning(last_version=True) as cleaning:
+        stored = await cleaning.world.certificates.request(ALICE, certificate_params())
+        await cleaning.world.certificates.set_renewal_paused(ALICE, stored.certificate.id, paused=True)
+        for days in (85, 86, 100):
+            cleaning.clock.at = NOW + timedelta(days=days)
+            await cleaning.cleanup.run_once()
+        assert cleaning.revoked == []
+        assert (await cleaning.world.certificates.get(stored.certificate.id)).private_key == stored.private_key
+
+
 async def test_cleanup_never_signs_with_the_key():
     async with open_cleaning(last_version=True, ca=Boulder()) as cleaning:
         await cleaning.world.certificates.request(ALICE, certificate_params())

@@ -86,6 +86,7 @@ WRITES: tuple[tuple[str, str, dict[str, str] | None], ...] = (
     ("PUT", "/certificate", {"issuer": "test", "domain": "{domain}", "labels": "a=b"}),
     ("PUT", "/certificate", {"issuer": "test", "domain": "{domain}", "name": "{name}"}),
     ("POST", "/certificate/renew", {"issuer": "test", "domain": "{domain}"}),
+    ("POST", "/certificate/pause", {"name": "{name}"}),
     ("POST", "/certificate/renew", {"name": "{name}"}),
     ("DELETE", "/certificate/test/{domain}", None),
     ("DELETE", "/certificate/{name}?revoke=true", None),
