@@ -386,7 +386,7 @@ def _choose_id_after_update(
     client: ApiClient, reference: CertificateRef, stored: JsonObject, changes: JsonObject
 ) -> CertificateRef:
     """Return an ID with a name, if the update changes the primary domain in the ID. Raises InvalidInput."""
-    domain = changes.get("domain", stored["domain"]).lower().removesuffix(".")
+    domain = str(changes.get("domain", stored["domain"])).lower().removesuffix(".")
     spellings = {domain}
     with suppress(UnicodeError):
         spellings.add(domain.encode("idna").decode())
