@@ -18,7 +18,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Unavailable
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import ClusterPort
+from acme_manager.ports.cluster import ClusterPort, has_responsive_leader
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import LazyCertificateIndex, NodeAttribute, ReplicatedTable, SharedMapRecords
 from acme_manager.util.concurrency import ChangeWaiters, wait_for_condition
@@ -53,7 +53,7 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
     @property
     def may_be_incomplete(self) -> bool:
         """Whether an order that this node lacks may exist at other nodes: this node has no leader, or is stopping."""
-        return self._waits.closed or not self._ring.get_leader_name()
+        return self._waits.closed or not has_responsive_leader(self._ring)
 
     async def look_up_order(self, order_id: str) -> AcmeOrder | None:
         """Return an order from the shared map, or rebuilt from the certificate that names it; otherwise None."""

@@ -56,6 +56,7 @@ from acme_manager.http_server.requests.request import (
     record_certificate_fetch,
 )
 from acme_manager.http_server.responses.problems import has_unstripped_proxy_prefix
+from acme_manager.ports.cluster import has_responsive_leader
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.activity.fetches import product_from_user_agent
 from acme_manager.services.issuers.issuers import NO_ISSUER_MESSAGE
@@ -436,7 +437,8 @@ def _build_order_response(order: AcmeOrder, status: int = 200) -> Response:
 async def _require_own_order(request: VerifiedAcmeRequest, order_id: str, authorization_index: int = 0) -> AcmeOrder:
     """Return the sender's order if it has an authorization at that index. Raises AcmeProblem, Unavailable."""
     order = await current_acme_server().orders.wait_for_order(
-        order_id, _REPLICATION_TIMEOUT_SECONDS if current_services().cluster.get_leader_name() else LEADER_WAIT_SECONDS
+        order_id,
+        _REPLICATION_TIMEOUT_SECONDS if has_responsive_leader(current_services().cluster) else LEADER_WAIT_SECONDS,
     )
     if order is None and current_acme_server().orders.may_be_incomplete:
         raise Unavailable("this node can't look up the order, because it has no leader or is stopping: try again")

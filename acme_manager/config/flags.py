@@ -12,6 +12,8 @@ from acme_manager.errors import make_flag_error
 
 MEMBERLIST_FLAG_PREFIX = "ring.memberlist."
 _NO_EFFECT = "has no effect; accepted so that existing unit files keep working."
+DEFAULT_LEADER_LEASE_SECONDS = 6.0
+MAX_LEADER_LEASE_SECONDS = 15.0
 _MIN_INTERVAL_SECONDS = 0.001  # the shortest interval, to prevent accidental busy loops
 
 
@@ -273,6 +275,15 @@ class Flags:
         "One third of the time that a node may be down before it is excluded from the quorum for leader election. "
         "With 1m, a node is excluded after 3 minutes.",
         low=_MIN_INTERVAL_SECONDS,
+    )
+    ring_leader_lease: float = flag(
+        "ring.leader-lease",
+        DEFAULT_LEADER_LEASE_SECONDS,
+        "How long the other nodes wait for a silent leader before they elect another, from 2s to 15s. A longer lease "
+        "tolerates longer stalls, but delays the failover after a crash.",
+        low=2.0,
+        high=MAX_LEADER_LEASE_SECONDS,
+        common=False,
     )
     ring_instance_interface_names: str = flag(
         "ring.instance-interface-names",

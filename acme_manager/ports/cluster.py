@@ -106,8 +106,8 @@ class Cluster(Protocol):
     def is_leadership_expiring(self) -> bool:
         """Return True if this node leads, but steps down within seconds unless storage accepts its heartbeat."""
 
-    async def prepare_for_pause(self) -> float:
-        """Return for how many seconds the caller can now block the event loop without causing a leader change."""
+    def is_leader_silent(self) -> bool:
+        """Return True if the known leader has stopped renewing its lease. It will resume, or an election follows."""
 
     def get_leaderless_seconds(self) -> float:
         """Return for how long this node has known no leader, or 0 if it knows one."""
@@ -180,3 +180,8 @@ class Cluster(Protocol):
 
 class ClusterPort(Cluster, SharedMap, Protocol):
     """A node's combined interface to the cluster and to the shared map."""
+
+
+def has_responsive_leader(cluster: Cluster) -> bool:
+    """Return True if a leader is known and renews its lease. A crashed leader stays known until its lease expires."""
+    return cluster.get_leader_name() is not None and not cluster.is_leader_silent()

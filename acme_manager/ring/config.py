@@ -11,7 +11,7 @@ from typing import cast
 
 import msgspec
 
-from acme_manager.config.flags import Flags
+from acme_manager.config.flags import DEFAULT_LEADER_LEASE_SECONDS, Flags
 
 PROTOCOL_VERSION = 2  # the version of memberlist's protocol that every node speaks
 _MIN_SERF_DELEGATE_VERSION = 2  # serf's delegate speaks versions 2 to 5
@@ -76,8 +76,8 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_members: int = 10_000  # including gone members; the oldest of those are evicted, then joins are rejected
     handoff_queue: int = 1024  # packets of map entries that may wait; more are dropped and counted
 
-    # --- leadership: its other durations follow from this one (election/leases.py) ---
-    lease: float = 3.0
+    # --- leadership: its other durations are fixed (election/leases.py) ---
+    lease: float = DEFAULT_LEADER_LEASE_SECONDS
 
     @property
     def vsn(self) -> bytes:
@@ -116,6 +116,7 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
             label=str(memberlist_flags["cluster-label"]),
             verify_label=not memberlist_flags["cluster-label-verification-disabled"],
             delegate_version=cast("int", memberlist_flags["delegate-version"]),
+            lease=flags.ring_leader_lease,
             **{field: cast("float", memberlist_flags[name]) for field, name in _FLAG_NAME_BY_FIELD.items()},  # type: ignore[arg-type]
         )
 

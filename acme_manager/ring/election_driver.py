@@ -37,7 +37,6 @@ T = TypeVar("T")
 
 EXPECTED_ELECTION_SECONDS = 10.0  # without a leader for longer, the election is blocked or this node is cut off
 _VACATE_RETRY_DELAY_SECONDS = 0.05
-_EXTENSION_WAIT_SECONDS = 0.25  # a round trip between distant sites
 
 
 class ElectionDriver:
@@ -111,6 +110,10 @@ class ElectionDriver:
     def is_fence_heartbeat_overdue(self) -> bool:
         """Return True if this node leads, but is about to step down because it can't write to storage."""
         return self._state_machine.is_fence_heartbeat_overdue(trio.current_time())
+
+    def is_leader_silent(self) -> bool:
+        """Return True if the known leader has stopped renewing its lease. It will resume, or an election follows."""
+        return self._state_machine.is_leader_silent(trio.current_time())
 
     def get_leaderless_seconds(self) -> float:
         """Return for how long this node has known no leader, or 0 if it knows one."""
@@ -222,21 +225,12 @@ class ElectionDriver:
 
     def update_members(self, peers: Iterable[ElectionPeer]) -> None:
         """Update the list of all members, including this node."""
-        self._state_machine.takeover_enabled = self._fences.get_data_format() >= formats.LEADER_HEARTBEATS
+        self._apply_data_format()
         self._perform_effects(self._state_machine.update_members(peers, trio.current_time()))
 
     def forget_voter(self, name: str) -> None:
         """Remove a gone voter from the list."""
         self._perform_effects(self._state_machine.forget_voter(name, trio.current_time()))
-
-    async def prepare_for_pause(self) -> float:
-        """Extend the lease if this node leads, and return for how many seconds the process can now stand still."""
-        self._perform_effects(self._state_machine.extend_lease(trio.current_time()))
-        if self.leader_term() is None:
-            await self._read_fence_record()  # for the current list of voters
-        else:
-            await trio.sleep(_EXTENSION_WAIT_SECONDS)
-        return self._state_machine.get_tolerated_pause(trio.current_time())
 
     def resign(self) -> bool:
         """Hand over leadership, and return True if this node was the leader. The node still votes, but never leads."""
@@ -250,7 +244,10 @@ class ElectionDriver:
 
     async def wait_until_renewals_end(self) -> None:
         """After leaving, wait until the leader has removed this voter, or is gone. The caller sets a timeout."""
-        await self._wait_for_leader_condition(lambda: self.get_leader_name() is None)
+        await trio.lowlevel.checkpoint()
+        while self.get_leader_name() not in {None, self._name} and not self.is_leader_silent():
+            with trio.move_on_at(self._state_machine.leader_silent_at):
+                await self.leader_change_waiters.park()
 
     async def mark_fence_vacant(self) -> None:
         """After `resign`, mark the fence record as vacant, so that the next node can start without the others."""
@@ -266,6 +263,11 @@ class ElectionDriver:
             await trio.sleep(_VACATE_RETRY_DELAY_SECONDS)
 
     # --- internal
+
+    def _apply_data_format(self) -> None:
+        data_format = self._fences.get_data_format()
+        self._state_machine.takeover_enabled = data_format >= formats.LEADER_HEARTBEATS
+        self._state_machine.leader_lease_enabled = data_format >= formats.LEADER_LEASE
 
     def _tick(self) -> None:
         self._perform_effects(self._state_machine.tick(trio.current_time()))
@@ -351,7 +353,7 @@ class ElectionDriver:
         else:
             self.read_error = None
             self._state_machine.record_established_term(self._shared_map.highest_stamp.term)
-            self._state_machine.takeover_enabled = self._fences.get_data_format() >= formats.LEADER_HEARTBEATS
+            self._apply_data_format()
             if self._fences.view.is_switching_storage:
                 self._state_machine.on_storage_replaced()
             self._perform_effects(self._state_machine.on_fence_read(fence, version, trio.current_time()))

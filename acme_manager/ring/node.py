@@ -312,8 +312,8 @@ class Ring(Cluster):
         return self.election.is_fence_heartbeat_overdue()
 
     @override
-    async def prepare_for_pause(self) -> float:
-        return await self.election.prepare_for_pause()
+    def is_leader_silent(self) -> bool:
+        return self.election.is_leader_silent()
 
     @override
     def get_leaderless_seconds(self) -> float:

@@ -72,7 +72,7 @@ class RingSettings:
     @property
     def lease(self) -> LeaseConfig:
         """Durations for leadership. A dead voter is removed after three heartbeat timeouts."""
-        return LeaseConfig(lease=self.config.lease, forget_after=3 * self.heartbeat_timeout)
+        return LeaseConfig(leader_lease=self.config.lease, forget_after=3 * self.heartbeat_timeout)
 
     def list_seeds(self, voters: tuple[str, ...]) -> tuple[Seed, ...]:
         """Return the configured seeds, and seeds guessed from the voters' names."""

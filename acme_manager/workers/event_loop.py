@@ -23,7 +23,7 @@ _log = structlog.get_logger(__name__)
 
 _SAMPLE_INTERVAL_SECONDS = 0.1
 _DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_STALL_SECONDS = 1.0  # half of a renewed lease, which lasts 2 s (ring/election/leases.py)
+_STALL_SECONDS = 1.0  # half of the shortest leader lease
 _WATCHDOG_INTERVAL_SECONDS = 0.25
 _MAX_STACK_FRAMES = 30
 _MAX_REMEMBERED_STACKS = 100

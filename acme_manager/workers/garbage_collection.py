@@ -1,4 +1,4 @@
-"""Keeps the pauses of Python's garbage collector much shorter than the leader's lease.
+"""Keeps the pauses of Python's garbage collector short.
 
 A collection blocks the event loop for about a microsecond per object, and each waiting agent has some 300 objects.
 """
@@ -9,7 +9,6 @@ import gc
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
 
 import structlog
 import trio
@@ -26,11 +25,6 @@ _YOUNG_COLLECTIONS_PER_TASK_COUNT = 20  # Trio's statistics visit every socket, 
 _UNREACHABLE_THRESHOLD = 2**31 - 1
 _HEAP_CHECK_INTERVAL_SECONDS = 60.0
 _HEAP_BLOCKS_PER_TASK = 130  # a third of a waiting agent's allocations
-_OLDEST_GENERATION = 2
-_SLOW_COLLECTION_SECONDS = 0.1
-_INITIAL_SECONDS_PER_BLOCK = 0.5e-6  # until a collection of the whole heap has been measured
-_ESTIMATE_SAFETY_FACTOR = 2.0
-_MAX_HEAP_GROWTH_FACTOR = 4
 
 
 async def freeze_gc_periodically(loaded: trio.Event) -> None:
@@ -55,8 +49,6 @@ async def limit_gc_pauses() -> None:
     generations would grow until they contain all waiting requests.
     """
     thresholds = gc.get_threshold()
-    freezer = _SurvivorFreezer()
-    gc.callbacks.append(freezer)
     is_suspended = False
     try:
         while True:
@@ -70,7 +62,6 @@ async def limit_gc_pauses() -> None:
                 gc.freeze()  # otherwise the next collection would scan everything that has accumulated
                 gc.set_threshold(*thresholds)
     finally:
-        gc.callbacks.remove(freezer)
         gc.set_threshold(*thresholds)
 
 
@@ -82,46 +73,24 @@ async def _collect_young_objects_on_timer() -> None:
         gc.collect(1)
 
 
-class _SurvivorFreezer:
-    """A callback of the garbage collector that excludes the survivors of a slow full collection from later ones."""
+async def collect_when_heap_has_doubled(loaded: trio.Event) -> None:
+    """Free the garbage that automatic collections don't reach. Never returns.
 
-    def __init__(self) -> None:
-        self._started_at = 0.0
-
-    def __call__(self, phase: str, info: Mapping[str, int]) -> None:
-        now = time.monotonic()
-        if phase == "start":
-            self._started_at = now
-        elif info["generation"] == _OLDEST_GENERATION and now - self._started_at > _SLOW_COLLECTION_SECONDS:
-            gc.freeze()
-
-
-async def collect_when_heap_has_doubled(loaded: trio.Event, prepare_for_pause: Callable[[], Awaitable[float]]) -> None:
-    """Free the garbage that automatic collections don't reach, when the cluster tolerates the pause. Never returns.
-
-    `prepare_for_pause` returns the tolerated seconds. A collection that would take longer is postponed, until running
-    out of memory is the greater risk. Growth that new connections explain does not count.
+    Growth that new connections explain does not count.
     """
     await loaded.wait()
     await trio.sleep(_SETTLE_SECONDS)
     base_blocks = _count_blocks_without_tasks()
-    seconds_per_block = _INITIAL_SECONDS_PER_BLOCK
     jitter = random.SystemRandom()  # nodes with equal heaps must not pause together
     while True:
         await trio.sleep(_HEAP_CHECK_INTERVAL_SECONDS * jitter.uniform(0.5, 1.5))
-        blocks = sys.getallocatedblocks()
-        expected_blocks = base_blocks + _estimate_task_blocks()
-        if blocks <= 2 * expected_blocks:
-            continue
-        tolerated_seconds = await prepare_for_pause()
-        if blocks * seconds_per_block > tolerated_seconds and blocks <= _MAX_HEAP_GROWTH_FACTOR * expected_blocks:
-            continue
-        seconds_per_block = _ESTIMATE_SAFETY_FACTOR * _collect_whole_heap() / blocks
-        base_blocks = _count_blocks_without_tasks()
+        if sys.getallocatedblocks() > 2 * (base_blocks + _estimate_task_blocks()):
+            _collect_whole_heap()
+            base_blocks = _count_blocks_without_tasks()
 
 
-def _collect_whole_heap() -> float:
-    """Run a collection that includes frozen objects, and return its duration in seconds."""
+def _collect_whole_heap() -> None:
+    """Run a collection that includes frozen objects."""
     started_at = time.monotonic()
     gc.unfreeze()
     collected = gc.collect()
@@ -130,7 +99,6 @@ def _collect_whole_heap() -> float:
     _log.info(
         "ran a full garbage collection because memory use has doubled", collected=collected, seconds=round(seconds, 3)
     )
-    return seconds
 
 
 def _count_blocks_without_tasks() -> int:

@@ -106,7 +106,7 @@ def register_process_tasks(deps: NodeDeps) -> None:
         EventLoopMonitor(context.registry, context.pauses).run,
         partial(freeze_gc_periodically, deps.state.loaded),
         limit_gc_pauses,
-        partial(collect_when_heap_has_doubled, deps.state.loaded, deps.ring.prepare_for_pause),
+        partial(collect_when_heap_has_doubled, deps.state.loaded),
         context.descriptions.refresh_descriptions_forever,
     )
     node_tasks.add_loops(partial(trio.to_thread.run_sync, load_public_suffixes))

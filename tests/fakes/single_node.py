@@ -106,9 +106,8 @@ class SingleNode:
     async def sync_with_majority(self) -> bool:
         return True
 
-    async def prepare_for_pause(self) -> float:
-        await trio.lowlevel.checkpoint()
-        return float("inf")
+    def is_leader_silent(self) -> bool:
+        return False
 
     async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
         if not self.leading:

@@ -22,6 +22,7 @@ from tests.parts.place import Place
 from tests.parts.program import PATIENCE, steady_port
 
 ZONE = "example.test"
+SHORT_LEASE = "-ring.leader-lease=3s"  # for tests that wait for many failovers
 _POLL_INTERVAL_SECONDS = 0.3  # each poll takes CPU time that the nodes need for the election
 _REQUEST_TIMEOUT_SECONDS = 10.0  # on a busy machine
 _JSON = {"Accept": "application/json"}

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-_NODE_NICENESS = -10  # a leader that gets no CPU time for a second loses its lease
+_NODE_NICENESS = -10  # a leader that gets no CPU time for some seconds loses its lease
 COMPUTING_NICENESS = 10  # for tests in virtual time
 
 

@@ -104,6 +104,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 29 | silences have `includes_consequences`; older leaders would drop the field |
 | 30 | an edit that waits for approval can have `move_to`; older leaders would drop the field |
 | 30 | certificates have `renewal_paused`; older leaders would drop the field, and renew the certificate |
+| 30 | the fence record has the leader's lease (`lease_ms`); older nodes would elect another leader too early |
 """
 
 from __future__ import annotations
@@ -178,6 +179,7 @@ USERS = 29
 AUDIT_KEY_HASHES = 29
 MOVE_BY_EDIT = 30
 RENEWAL_PAUSE = 30
+LEADER_LEASE = 30
 NEWEST = 30
 
 RECORD_OWNER = ".acme-manager"

@@ -230,6 +230,8 @@ class LeaderForwarder:
         has_no_leader = self._cluster.get_leader_name() is None
         if has_no_leader and self._cluster.get_leaderless_seconds() < timeouts.short_outage:
             return now + timeouts.leader_election
+        if self._cluster.is_leader_silent():  # the election begins when the lease expires
+            return now + timeouts.leader_election
         if isinstance(error, NotLeader):
             return min(deadline, now + timeouts.leader_election)
         return now

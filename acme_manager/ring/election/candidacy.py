@@ -40,12 +40,15 @@ class Candidacy:
     version: int = 0
     advertised_version: int = 0  # voters compare it with the newest they know; 0 if storage was replaced
     forced: bool = False
+    lease_ms: int = 0  # for the new fence record
+    min_uptime_ms: int = 0  # a voter with less uptime may have forgotten a promise that the last leader relies on
     highest_known_term: int = 0  # reported by any voter
     claim: LeaderClaim | None = None  # set from VOTING on
     pending_write: WriteFence | None = None  # set from WRITING on
     write_sent_at: float = 0.0
     lease: LeaderLease = attrs.field(  # the promises made to this claim
-        init=False, default=attrs.Factory(lambda self: LeaderLease(self.config, self.config.lease), takes_self=True)
+        init=False,
+        default=attrs.Factory(lambda self: LeaderLease(self.config, self.config.vote_promise_seconds), takes_self=True),
     )
     _request_number: int = 0
     _expires_at: float = math.inf
@@ -79,7 +82,7 @@ class Candidacy:
         if not voter.grant_vote(claim, now, is_sole_voter=self.is_sole_voter):
             return None
         self.claim = claim
-        self.lease = LeaderLease(self.config, self.config.lease)
+        self.lease = LeaderLease(self.config, self.config.vote_promise_seconds)
         self._enter_phase(CandidacyPhase.VOTING, now)
         self.lease.record_promise(self.local_name, self._request_number)
         return self._address_vote_requests(now, self._list_other_voters())
@@ -98,6 +101,8 @@ class Candidacy:
         reply_phase = CandidacyPhase.PRE_VOTE if reply.pre_vote else CandidacyPhase.VOTING
         if self.phase is not reply_phase or reply.boot_id != self.boot_id or not reply.granted:
             return False
+        if reply.uptime_ms < self.min_uptime_ms:
+            return False
         if self.claim is not None and reply.term != self.claim.term:
             return False
         self.lease.record_promise(voter_name, reply.request_number)
@@ -114,7 +119,7 @@ class Candidacy:
         The write must succeed before the lease expires, because the lease is not renewed meanwhile.
         """
         assert self.claim is not None
-        fence = FenceRecord(term=self.claim.term, holder=self.local_name, voters=self.voters)
+        fence = FenceRecord(term=self.claim.term, holder=self.local_name, voters=self.voters, lease_ms=self.lease_ms)
         return self._prepare_fence_write(
             CandidacyPhase.WRITING, fence, self.lease.get_majority_expiry(self.voters), now
         )

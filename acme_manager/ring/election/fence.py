@@ -23,7 +23,7 @@ class FenceRecord(msgspec.Struct, frozen=True, kw_only=True):
     `voters` is sorted, without duplicates. It is empty if the holder has left and there is no leader: then any node may
     start the next term. `since` is when the term began, as RFC 3339 text, and informational only. `claimant` is a node
     that sees no leader and no majority, and has written the record to detect whether a leader writes it too
-    (takeover.py).
+    (takeover.py). `lease_ms` is the longest promise that the holder may rely on; 0 means no longer than a vote.
     """
 
     term: Annotated[int, Meta(ge=1)]
@@ -31,6 +31,7 @@ class FenceRecord(msgspec.Struct, frozen=True, kw_only=True):
     voters: tuple[_NodeName, ...]
     since: str = ""
     claimant: str = ""
+    lease_ms: Annotated[int, Meta(ge=0)] = 0
 
 
 def fence_to_json(fence: FenceRecord) -> dict[str, Any]:
@@ -38,6 +39,8 @@ def fence_to_json(fence: FenceRecord) -> dict[str, Any]:
     record = {"owner": RECORD_OWNER, **msgspec.structs.asdict(fence), "voters": list(fence.voters or (fence.holder,))}
     if not fence.claimant:
         del record["claimant"]
+    if not fence.lease_ms:
+        del record["lease_ms"]
     return record if fence.voters else {**record, "vacant": True}
 
 

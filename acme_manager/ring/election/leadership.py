@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.ring.election.candidacy import Candidacy, CandidacyPhase
 from acme_manager.ring.election.fence import ElectionPeer, FenceRecord, rank_leader_candidates
-from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter, majority_size
+from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
 from acme_manager.ring.election.messages import (
     BecameLeader,
     Effect,
@@ -57,6 +57,8 @@ class ElectionStateMachine:
         self._candidacy: Candidacy | None = None
         self._leader_term: LeaderTerm | None = None
         self._followed_leader: LeaderClaim | None = None  # set while the promise to that leader runs
+        self._released_leader: LeaderClaim | None = None  # the last leader, if it has released its lease
+        self.leader_silent_at = now  # when the followed leader will have missed several renewals
         self._next_attempt_at = now
         self._failed_attempts = 0  # consecutive failed candidacies
         self._force_new_cluster = False
@@ -64,6 +66,7 @@ class ElectionStateMachine:
         self._storage_was_replaced = False  # True if the last leader used a different storage
         self._newest_fence_version = 0  # the highest version that this node knows of
         self.takeover_enabled = False  # True once all leaders are known to object to claims (domain/cluster/formats.py)
+        self.leader_lease_enabled = False  # True once all candidates are known to respect the lease in the fence record
         self._scheduled_releases: list[tuple[float, SendElectionMessage]] | None = None  # not None after `resign`
         self._effects: list[Effect] = []
 
@@ -75,8 +78,8 @@ class ElectionStateMachine:
         return term.claim.term if term is not None and now < term.get_leadership_expiry() else None
 
     def is_fence_heartbeat_overdue(self, now: float) -> bool:
-        """Return True if this node leads, but steps down within one lease unless it writes the fence record."""
-        return self._leader_term is not None and now > self._leader_term.storage_deadline - self._config.lease
+        """Return True if this node leads, but steps down within seconds unless it writes the fence record."""
+        return self._leader_term is not None and now > self._leader_term.storage_deadline - self._config.storage_timeout
 
     def get_leader_name(self, now: float) -> str | None:
         """Return the leader, as far as this node knows."""
@@ -87,6 +90,14 @@ class ElectionStateMachine:
             if self._followed_leader is not None and now < self._voter.promise_expires_at
             else None
         )
+
+    def is_leader_silent(self, now: float) -> bool:
+        """Return True if the leader's renewals have stopped arriving, but this node's promise is still running."""
+        return self._followed_leader is not None and self.leader_silent_at <= now < self._voter.promise_expires_at
+
+    @property
+    def _lease_ms(self) -> int:
+        return round(self._config.leader_lease * 1000) if self.leader_lease_enabled else 0
 
     @property
     def fence(self) -> FenceRecord | None:
@@ -111,19 +122,6 @@ class ElectionStateMachine:
         if fence is None or fence.claimant or fence.holder == self._local_name:
             return None
         return fence.holder if has_no_leader and self._takeover.has_rival_writer(now) else None
-
-    def get_tolerated_pause(self, now: float) -> float:
-        """Return for how many seconds this process can stand still, so that the leader can still renew its lease."""
-        config = self._config
-        if self._leader_term is not None:
-            return self._leader_term.get_leadership_expiry() - now - config.resend_interval
-        voters = self._fence.voters if self._fence is not None else ()
-        present_members = {name for name, peer in self._peers.items() if peer.is_present}
-        other_voters = present_members.intersection(voters) - {self._local_name}
-        if len(other_voters) >= majority_size(len(voters)):
-            return math.inf
-        trusted_seconds = config.compute_trusted_seconds(config.renewal_promise_seconds)
-        return trusted_seconds - config.renew_interval - config.resend_interval
 
     def next_deadline(self) -> float:
         """Return when `tick` is due. Infinite while only a message or a storage result can change the state."""
@@ -242,13 +240,6 @@ class ElectionStateMachine:
             self._write_fence_if_due(self._leader_term, now)
         return self._drain_effects()
 
-    def extend_lease(self, now: float) -> list[Effect]:
-        """Ask the voters for their longest promise, before a planned pause. Has no effect on a follower."""
-        self._handle_expired_deadlines(now)
-        if self._leader_term is not None:
-            self._effects += self._leader_term.build_extensions(self._voter, self._peers, now)
-        return self._drain_effects()
-
     def resign(self, now: float) -> list[Effect]:
         """Prepare to stop: hand over if this node leads, and don't try to lead again. The node continues to vote.
 
@@ -298,6 +289,7 @@ class ElectionStateMachine:
             request.pre_vote,
             granted,
             self._voter.highest_known_term,
+            uptime_ms=int((now - self._voter.started_at) * 1000),
         )
         if granted and not request.pre_vote:
             self._step_down_for_other_node(now)
@@ -311,9 +303,12 @@ class ElectionStateMachine:
 
     def _handle_lease_renewal(self, sender: str, request: LeaseRenewalRequest, now: float) -> None:
         claim = LeaderClaim(request.term, sender, request.boot_id)
-        granted = self._voter.renew_lease(claim, now, request.promise_ms / 1000 or self._config.lease)
+        promise_seconds = max(request.promise_ms, request.lease_ms) / 1000 or self._config.vote_promise_seconds
+        granted = self._voter.renew_lease(claim, now, promise_seconds)
         if granted:
             self._step_down_for_other_node(now)
+            self._released_leader = None
+            self.leader_silent_at = now + self._config.base_promise_seconds
             self._takeover.record_leader_contact()
             self._newest_fence_version = request.version
             self._failed_attempts = 0
@@ -329,7 +324,12 @@ class ElectionStateMachine:
             SendElectionMessage(
                 sender,
                 LeaseRenewalReply(
-                    request.term, request.boot_id, request.request_number, granted, self._voter.established_term
+                    request.term,
+                    request.boot_id,
+                    request.request_number,
+                    granted,
+                    self._voter.established_term,
+                    request.lease_ms,
                 ),
             )
         )
@@ -345,6 +345,8 @@ class ElectionStateMachine:
         claim = LeaderClaim(release.term, sender, release.boot_id)
         if not self._voter.release_promise(claim, now):
             return
+        if claim == self._followed_leader:
+            self._released_leader = claim
         self._clear_followed_leader()
         self._next_attempt_at = now + self._compute_delay_behind_successor(release.successor, self._config.vote_timeout)
 
@@ -357,17 +359,30 @@ class ElectionStateMachine:
         candidacy.version = version
         candidacy.advertised_version = 0 if self._storage_was_replaced else version
         self._takeover.record_read_version(version, now)
-        if not candidacy.is_sole_voter and not self._voter.would_grant_vote(
-            LeaderClaim(0, self._local_name, self._boot_id), now
-        ):
+        candidacy.lease_ms = self._lease_ms
+        candidacy.min_uptime_ms = self._compute_min_uptime_ms()
+        can_vote_from = max(self._voter.can_vote_from, self._voter.started_at + candidacy.min_uptime_ms / 1000)
+        own_claim = LeaderClaim(0, self._local_name, self._boot_id)
+        if not candidacy.is_sole_voter and (now < can_vote_from or not self._voter.would_grant_vote(own_claim, now)):
             self._candidacy = None
-            self._next_attempt_at = max(now, self._voter.can_vote_from) + self._compute_candidacy_delay()
+            self._next_attempt_at = max(now, can_vote_from) + self._compute_candidacy_delay()
         elif self._local_name not in candidacy.voters or self._is_stale_fence_version(version):
             self._attempt_takeover(candidacy, now)
         elif candidacy.voters == (self._local_name,):
             self._request_votes(candidacy, now)
         else:
             self._effects += candidacy.begin_pre_vote(now)
+
+    def _compute_min_uptime_ms(self) -> int:
+        """Return the uptime that a voter needs for its vote to count, or 0 if its own wait after startup suffices."""
+        fence = self._fence
+        released = self._released_leader
+        if fence is None or self._force_new_cluster:
+            return 0
+        if released is not None and (released.term, released.name) == (fence.term, fence.holder):
+            return 0
+        lease_ms = max(fence.lease_ms, self._lease_ms)  # a restored record may predate the current setting
+        return lease_ms if lease_ms > self._config.vote_promise_seconds * 1000 else 0
 
     def _handle_vote_reply(self, sender: str, reply: VoteReply, now: float) -> None:
         candidacy = self._candidacy
@@ -474,7 +489,7 @@ class ElectionStateMachine:
         if leader_term is None or (reply.boot_id, reply.term) != (self._boot_id, leader_term.claim.term):
             return
         if reply.granted:
-            leader_term.record_promise(sender, reply.request_number)
+            leader_term.lease.record_promise(sender, reply.request_number, reply.lease_ms / 1000)
             self._write_fence_if_due(leader_term, now)
         elif reply.established_term > leader_term.claim.term and (
             (peer := self._peers.get(sender)) is None or peer.has_cluster_storage
@@ -484,7 +499,7 @@ class ElectionStateMachine:
             self._lose_leadership(f"{sender} knows of term {reply.established_term}", now)
 
     def _write_fence_if_due(self, leader_term: LeaderTerm, now: float) -> None:
-        write = leader_term.start_due_fence_write(self._peers, now)
+        write = leader_term.start_due_fence_write(self._peers, now, self._lease_ms)
         if write is not None:
             self._effects.append(write)
 
@@ -494,6 +509,7 @@ class ElectionStateMachine:
         self._leader_term = None
         assert leader_term is not None
         self._fence = leader_term.fence
+        self._released_leader = leader_term.claim
         self._newest_fence_version = leader_term.version
         self._effects += [LostLeadership(leader_term.claim.term, reason), LeaderChanged(None, leader_term.claim.term)]
         self._voter.release_promise(leader_term.claim, now)

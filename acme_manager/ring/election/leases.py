@@ -6,9 +6,14 @@ Only durations are compared, never the clocks of two machines.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
+import attrs
 import msgspec
+
+from acme_manager.config.flags import DEFAULT_LEADER_LEASE_SECONDS, MAX_LEADER_LEASE_SECONDS
+
+_TIMER_MARGIN_SECONDS = 0.05
 
 
 def majority_size(voter_count: int) -> int:
@@ -16,24 +21,32 @@ def majority_size(voter_count: int) -> int:
     return voter_count // 2 + 1
 
 
-class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The election's durations in seconds. The properties are derived from `lease`.
+@attrs.frozen(kw_only=True)
+class LeaseConfig:
+    """The election's durations in seconds. Only `leader_lease` and `forget_after` may differ between nodes.
 
-    The storage durations also depend on the timeouts for a slow disk (storage/embedded/timeouts.py).
+    The storage durations depend on the timeouts for a slow disk (storage/embedded/timeouts.py).
     """
 
-    lease: float = 3.0  # how long a voter keeps a promise, from when it *received* a request without a duration
-    drift: float = 0.05  # how much faster or slower than real time any clock may run
+    leader_lease: float = DEFAULT_LEADER_LEASE_SECONDS  # the promise that this node requests while it leads
     forget_after: float = 180.0  # how long a voter may be dead before it is removed from the list
+    drift: float = 0.05  # how much faster or slower than real time any clock may run
 
-    @property
-    def renewal_promise_seconds(self) -> float:
-        """The promise duration that a leader requests in a renewal. After its crash, the others must wait this long.
+    # --- votes and renewals
+    vote_promise_seconds: float = 3.0  # also the wait after startup, and the promise for a request without a duration
+    base_promise_seconds: float = 2.0  # the promise with a renewal that voters of every release grant
+    renew_interval: float = 0.5
+    resend_interval: float = 0.2  # for requests to voters that have not answered
+    vote_timeout: float = 1.0  # how long a candidate waits for a majority
+    candidacy_stagger: float = 0.3  # the delay per rank of a voter; also the width of the jitter
 
-        Votes get the whole lease, because they are not renewed while the fence record is written. So does a leader of
-        an earlier release, which requests no duration. A voter of an earlier release always promises the whole lease.
-        """
-        return self.lease * 2 / 3
+    # --- storage
+    storage_timeout: float = 3.0  # for any operation except a write of the fence record
+    fence_write_timeout: float = 6.0
+    fence_heartbeat_interval: float = 6.0
+    storage_outage_timeout: float = 15.0  # how long a leader remains leader after *sending* its last successful write
+    takeover_quiet_period: float = 9.0  # how long the fence record must be unchanged before a node claims it
+    claim_interval: float = 2.0  # how soon a node without a majority repeats its claim
 
     def compute_trusted_seconds(self, promise_seconds: float) -> float:
         """Return how long a holder may rely on a promise, from when it *sent* the request.
@@ -41,89 +54,57 @@ class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
         A voter with a fast clock ends its promise after promise_seconds / (1 + drift) of real time, and a holder with a
         slow clock must have stopped by then. The subtracted margin allows for a late timer or a full run queue.
         """
-        return promise_seconds * (1 - self.drift) / (1 + self.drift) - self.lease / 60
-
-    @property
-    def renew_interval(self) -> float:
-        """How often a leader renews its lease: two renewals in a row may be lost or late."""
-        return self.renewal_promise_seconds / 4
-
-    @property
-    def resend_interval(self) -> float:
-        """How soon a request is repeated to voters that have not answered."""
-        return self.lease / 15
-
-    @property
-    def vote_timeout(self) -> float:
-        """How long a candidate waits for a majority."""
-        return self.lease / 3
-
-    @property
-    def candidacy_stagger(self) -> float:
-        """How much longer each voter waits than the voter ranked before it; also the width of the jitter."""
-        return self.lease / 10
-
-    @property
-    def fence_heartbeat_interval(self) -> float:
-        """How often a leader rewrites the fence record as a heartbeat."""
-        return self.lease * 2
-
-    @property
-    def fence_write_timeout(self) -> float:
-        """How long one write of the fence record may take."""
-        return self.lease * 2
-
-    @property
-    def storage_outage_timeout(self) -> float:
-        """How long a leader that can't write the fence record remains leader, from when it *sent* the last write."""
-        return self.lease * 5
-
-    @property
-    def takeover_quiet_period(self) -> float:
-        """How long the fence record must have stayed the same before a node without a majority claims it."""
-        return self.fence_heartbeat_interval * 1.5
-
-    @property
-    def claim_interval(self) -> float:
-        """How soon a node without a majority repeats its claim."""
-        return self.lease * 2 / 3
+        return promise_seconds * (1 - self.drift) / (1 + self.drift) - _TIMER_MARGIN_SECONDS
 
 
 class LeaderLease:
-    """The voters' promises to one holder, each valid for `trusted_seconds` from when the holder sent the request."""
+    """The voters' promises to one holder. Each lasts at least `promise_seconds`, from when the request was sent."""
 
     def __init__(self, config: LeaseConfig, promise_seconds: float) -> None:
+        self._config = config
         self.trusted_seconds = config.compute_trusted_seconds(promise_seconds)
         self._last_request_number = 0
         self._request_times: dict[int, float] = {}  # send time by request number; expired requests are dropped
         self._promise_start_by_voter: dict[str, float] = {}
+        self._expiry_by_voter: dict[str, float] = {}
 
     def register_request(self, now: float) -> int:
         """Record that a request is sent now, and return its number, which the replies contain."""
+        max_age = max(self.trusted_seconds, self._config.leader_lease)
         self._request_times = {
-            number: sent_at for number, sent_at in self._request_times.items() if now < sent_at + self.trusted_seconds
+            number: sent_at for number, sent_at in self._request_times.items() if now < sent_at + max_age
         }
         self._last_request_number += 1
         self._request_times[self._last_request_number] = now
         return self._last_request_number
 
-    def record_promise(self, voter: str, request_number: int) -> None:
-        """Record that a voter has granted a request. An unknown number has no effect."""
+    def record_promise(self, voter: str, request_number: int, lease_seconds: float = 0.0) -> None:
+        """Record that a voter has granted a request, for `lease_seconds` if longer. Ignores an unknown number."""
         sent_at = self._request_times.get(request_number, -math.inf)
         self._promise_start_by_voter[voter] = max(sent_at, self._promise_start_by_voter.get(voter, -math.inf))
+        expiry = sent_at + max(self.trusted_seconds, self._config.compute_trusted_seconds(lease_seconds))
+        self._expiry_by_voter[voter] = max(expiry, self._expiry_by_voter.get(voter, -math.inf))
 
     def get_promise_start(self, voter: str) -> float:
         """Return when the request for a voter's last promise was sent."""
         return self._promise_start_by_voter.get(voter, -math.inf)
 
-    def has_valid_promise(self, voter: str, now: float) -> bool:
-        """Return whether the voter's promise is still running."""
+    def has_recent_promise(self, voter: str, now: float) -> bool:
+        """Return whether the voter has promised within `trusted_seconds`, and so seems to be running."""
         return now < self.get_promise_start(voter) + self.trusted_seconds
 
     def get_majority_expiry(self, voters: Collection[str]) -> float:
         """Return the time until which a majority of these voters is bound."""
-        promise_starts = sorted((self._promise_start_by_voter.get(voter, -math.inf) for voter in voters), reverse=True)
-        return promise_starts[majority_size(len(promise_starts)) - 1] + self.trusted_seconds
+        return _get_majority_time(self._expiry_by_voter, voters)
+
+    def get_majority_start(self, voters: Collection[str]) -> float:
+        """Return the latest time since which a majority of these voters has granted a request."""
+        return _get_majority_time(self._promise_start_by_voter, voters)
+
+
+def _get_majority_time(time_by_voter: Mapping[str, float], voters: Collection[str]) -> float:
+    times = sorted((time_by_voter.get(voter, -math.inf) for voter in voters), reverse=True)
+    return times[majority_size(len(times)) - 1]
 
 
 # A voter is bound to at most one holder at any time. That alone prevents split brain, because two majorities of one
@@ -139,11 +120,16 @@ class LeaderClaim(msgspec.Struct, frozen=True):
 
 
 class LeaseVoter:
-    """Grants votes and lease promises. A restart loses them, so a voter waits one lease after startup to vote."""
+    """Grants votes and lease promises. A restart loses them.
+
+    After startup, a voter therefore waits until any earlier vote has expired. A leader's lease may last longer, so
+    candidates also check the voter's uptime (candidacy.py).
+    """
 
     def __init__(self, config: LeaseConfig, now: float) -> None:
-        self._lease_seconds = config.lease
-        self.can_vote_from = now + config.lease  # promises of a previous process may run until then
+        self._vote_promise_seconds = config.vote_promise_seconds
+        self.started_at = now
+        self.can_vote_from = now + config.vote_promise_seconds  # promises of a previous process may run until then
         self.established_term = 0  # the highest term known to have had a leader
         self._voted_term = 0  # the highest term granted to anyone
         self._released_claim: LeaderClaim | None = None  # a late renewal of this claim is refused
@@ -174,7 +160,7 @@ class LeaseVoter:
         process can't have promised anything that matters to others.
         """
         if claim == self.get_promised_claim(now):
-            return self._make_promise(claim, now, self._lease_seconds)  # duplicate request
+            return self._make_promise(claim, now, self._vote_promise_seconds)  # duplicate request
         if (
             claim.term <= self.highest_known_term
             or self.get_promised_claim(now) is not None
@@ -182,16 +168,20 @@ class LeaseVoter:
         ):
             return False
         self._voted_term = claim.term
-        return self._make_promise(claim, now, self._lease_seconds)
+        return self._make_promise(claim, now, self._vote_promise_seconds)
 
     def renew_lease(self, claim: LeaderClaim, now: float, promise_seconds: float) -> bool:
         """Renew a leader's lease, even if this node did not vote for that leader, and even right after startup.
 
         Only an elected leader requests a renewal. So the leases of all lower terms have expired, and a promise for such
-        a term is void. No promise may be longer than the wait after startup. Return whether the renewal was granted.
+        a term is void. Return whether the renewal was granted.
         """
         promised_claim = self.get_promised_claim(now)
-        if claim.term < self.established_term or claim == self._released_claim or promise_seconds > self._lease_seconds:
+        if (
+            claim.term < self.established_term
+            or claim == self._released_claim
+            or promise_seconds > MAX_LEADER_LEASE_SECONDS
+        ):
             return False
         if promised_claim is not None and promised_claim != claim and promised_claim.term >= claim.term:
             return False

@@ -36,7 +36,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The reply to the VoteRequest with this boot ID and request number."""
+    """The reply to the VoteRequest with this boot ID and request number. Earlier releases omit `uptime_ms`."""
 
     term: _Count
     boot_id: _BootId
@@ -44,6 +44,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     pre_vote: bool
     granted: bool
     highest_known_term: _Count
+    uptime_ms: _Count = 0
 
 
 class LeaseRenewalRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -52,6 +53,9 @@ class LeaseRenewalRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     `version` is the version of the fence record at the leader's last write. `promise_ms` is the requested duration; 0
     means the duration of a vote. `successor` (may be empty) should run first if the leader dies. Earlier releases
     neither send nor read these three fields.
+
+    `lease_ms` requests a longer promise. Releases before storage format 30 ignore that field, whereas they would refuse
+    a longer `promise_ms`.
     """
 
     term: _Count
@@ -60,16 +64,21 @@ class LeaseRenewalRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     version: _Count = 0
     promise_ms: _Count = 0
     successor: Annotated[str, msgspec.Meta(max_length=255)] = ""
+    lease_ms: _Count = 0
 
 
 class LeaseRenewalReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The reply to a renewal request. `established_term` is the highest term known to have had a leader."""
+    """The reply to a renewal request. `established_term` is the highest term known to have had a leader.
+
+    `lease_ms` repeats the field of the request, which shows that the voter's release has read it.
+    """
 
     term: _Count
     boot_id: _BootId
     request_number: _Count
     granted: bool
     established_term: _Count
+    lease_ms: _Count = 0
 
 
 class LeaseRelease(msgspec.Struct, frozen=True, array_like=True, tag=5):

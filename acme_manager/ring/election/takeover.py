@@ -79,7 +79,7 @@ class TakeoverTracker:
 
         Once would suffice if storage were never rolled back. A rollback can hide a leader's writes from one gap.
         """
-        gap = max(self._longest_gap, now - self._last_claim_sent_at + self.config.lease)
+        gap = max(self._longest_gap, now - self._last_claim_sent_at + self.config.vote_promise_seconds)
         return 2 * self.config.storage_outage_timeout * (1 + self.config.drift) / (1 - self.config.drift) + max(
             0.0, gap
         )

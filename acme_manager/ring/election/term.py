@@ -13,6 +13,8 @@ from acme_manager.ring.election.leases import LeaderClaim, LeaderLease, LeaseCon
 from acme_manager.ring.election.messages import FenceWriteOutcome, LeaseRenewalRequest, SendElectionMessage, WriteFence
 from acme_manager.ring.types import MemberStatus
 
+_MIN_PAUSE_SECONDS = 3.0
+
 
 @attrs.define(kw_only=True, eq=False)
 class LeaderTerm:
@@ -27,16 +29,14 @@ class LeaderTerm:
     config: LeaseConfig
     fence: FenceRecord
     version: int  # of the record that holds `fence`
-    votes: LeaderLease  # the promises from the election and from extensions; `lease` has those from renewals
+    votes: LeaderLease  # the promises from the election; `lease` has those from renewals
     started_at: float
     written_at: float  # when the last write that succeeded was sent
     pending_write: WriteFence | None = None
     forgotten_voters: set[str] = attrs.field(factory=set)
     lease: LeaderLease = attrs.field(
         init=False,
-        default=attrs.Factory(
-            lambda self: LeaderLease(self.config, self.config.renewal_promise_seconds), takes_self=True
-        ),
+        default=attrs.Factory(lambda self: LeaderLease(self.config, self.config.base_promise_seconds), takes_self=True),
     )
     _next_write_at: float = attrs.field(
         default=attrs.Factory(lambda self: self.started_at + self.config.fence_heartbeat_interval, takes_self=True)
@@ -45,7 +45,6 @@ class LeaderTerm:
     _write_was_stale: bool = False  # True if storage had a different version than expected
     _renewal_round_at: float = -math.inf
     _resend_at: float = -math.inf
-    _extension_numbers: dict[int, int] = attrs.field(factory=dict)  # the number in `votes`, by the number in `lease`
     _is_single_node: bool = False
     _resumed_at: float = -math.inf  # when the last pause of this process ended
 
@@ -87,10 +86,10 @@ class LeaderTerm:
         return self.written_at + 2 * self.config.storage_outage_timeout
 
     def record_activity(self, peers: Mapping[str, ElectionPeer], now: float) -> None:
-        """Record that the process runs. A renewal round that is a whole lease late shows that it was paused."""
+        """Record that the process runs. A renewal round that is seconds late shows that it was paused."""
         members = {name for name, peer in peers.items() if peer.status is not MemberStatus.LEFT}
         self._is_single_node = members.union(self.fence.voters) == {self.claim.name}
-        if now >= self._renewal_round_at + self.config.lease:
+        if now >= self._renewal_round_at + _MIN_PAUSE_SECONDS:
             self._resumed_at = now
 
     # --- the lease
@@ -107,34 +106,23 @@ class LeaderTerm:
         else:
             return []
         self._resend_at = now + self.config.resend_interval if recipients else math.inf
-        renewal = self._start_renewal(voter, peers, self.config.renewal_promise_seconds, now)
+        renewal = self._start_renewal(voter, peers, now)
         return [SendElectionMessage(name, renewal) for name in recipients]
 
-    def build_extensions(
-        self, voter: LeaseVoter, peers: Mapping[str, ElectionPeer], now: float
-    ) -> list[SendElectionMessage]:
-        """Return renewal requests for the longest promise that voters grant, which is that of a vote."""
-        renewal = self._start_renewal(voter, peers, self.config.lease, now)
-        return [SendElectionMessage(name, renewal) for name in self.list_renewal_recipients(peers)]
-
-    def record_promise(self, voter_name: str, request_number: int) -> None:
-        """Record that a voter has granted a renewal or an extension."""
-        self.lease.record_promise(voter_name, request_number)
-        if request_number in self._extension_numbers:
-            self.votes.record_promise(voter_name, self._extension_numbers[request_number])
-
-    def _start_renewal(
-        self, voter: LeaseVoter, peers: Mapping[str, ElectionPeer], promise: float, now: float
-    ) -> LeaseRenewalRequest:
-        """Ask the local voter for a promise of so many seconds, and return the request for the other voters."""
+    def _start_renewal(self, voter: LeaseVoter, peers: Mapping[str, ElectionPeer], now: float) -> LeaseRenewalRequest:
+        """Ask the local voter for the lease that the fence record states, and return the request for the others."""
         request_number = self.lease.register_request(now)
-        if promise > self.config.renewal_promise_seconds:
-            self._extension_numbers = {request_number: self.votes.register_request(now)}
-        if voter.renew_lease(self.claim, now, promise):
-            self.record_promise(self.claim.name, request_number)
-        successor = self.choose_successor(peers, now)
+        promise_seconds = max(self.config.base_promise_seconds, self.fence.lease_ms / 1000)
+        if voter.renew_lease(self.claim, now, promise_seconds):
+            self.lease.record_promise(self.claim.name, request_number, promise_seconds)
         return LeaseRenewalRequest(
-            self.claim.term, self.claim.boot_id, request_number, self.version, math.ceil(promise * 1000), successor
+            self.claim.term,
+            self.claim.boot_id,
+            request_number,
+            self.version,
+            promise_ms=math.ceil(self.config.base_promise_seconds * 1000),
+            successor=self.choose_successor(peers, now),
+            lease_ms=self.fence.lease_ms,
         )
 
     def list_renewal_recipients(self, peers: Mapping[str, ElectionPeer]) -> list[str]:
@@ -146,26 +134,30 @@ class LeaderTerm:
         """Return the name of the voter that should lead next, or an empty string if none seems able to."""
         other_voters = (peers[name] for name in self.fence.voters if name in peers and name != self.claim.name)
         return next(
-            (name for name in rank_leader_candidates(other_voters) if self.lease.has_valid_promise(name, now)), ""
+            (name for name in rank_leader_candidates(other_voters) if self.lease.has_recent_promise(name, now)), ""
         )
 
     def _list_unacknowledged_nodes(self, names: Iterable[str], peers: Mapping[str, ElectionPeer]) -> list[str]:
         """Return the nodes that have not replied in this round, omitting absent nodes once a majority has replied."""
-        has_majority = (
-            self.lease.get_majority_expiry(self.fence.voters) >= self._renewal_round_at + self.lease.trusted_seconds
-        )
+        has_majority = self.lease.get_majority_start(self.fence.voters) >= self._renewal_round_at
         unacknowledged = [name for name in names if self.lease.get_promise_start(name) < self._renewal_round_at]
         return [name for name in unacknowledged if not has_majority or (name in peers and peers[name].is_present)]
 
     # --- the fence record
 
-    def start_due_fence_write(self, peers: Mapping[str, ElectionPeer], now: float) -> WriteFence | None:
-        """Start and return the write that is due, if any: a voter change, a heartbeat, or a retry of either."""
+    def start_due_fence_write(
+        self, peers: Mapping[str, ElectionPeer], now: float, lease_ms: int = 0
+    ) -> WriteFence | None:
+        """Start and return the write that is due, if any: a voter change, a heartbeat, or a retry of either.
+
+        The write also records `lease_ms`. The lease never shrinks within a term, because promises may be running.
+        """
         if self.pending_write is None:
             voters = self.propose_next_voter_list(peers, now)
             if voters is None and now < self._next_write_at:
                 return None
-            self.pending_write = WriteFence(replace(self.fence, voters=voters or self.fence.voters), self.version)
+            fence = replace(self.fence, voters=voters or self.fence.voters, lease_ms=max(lease_ms, self.fence.lease_ms))
+            self.pending_write = WriteFence(fence, self.version)
         elif now < self._next_write_at:
             return None
         self._next_write_at = math.inf
@@ -222,11 +214,8 @@ class LeaderTerm:
         list.
         """
         proposals = [*self._propose_voter_removals(peers, now), *self._propose_voter_additions(peers, now)]
-        min_remaining_seconds = self.lease.trusted_seconds - 1.5 * self.config.renew_interval
-        return next(
-            (voters for voters in proposals if now < self.lease.get_majority_expiry(voters) - min_remaining_seconds),
-            None,
-        )
+        oldest_start = now - 1.5 * self.config.renew_interval
+        return next((voters for voters in proposals if self.lease.get_majority_start(voters) > oldest_start), None)
 
     def _propose_voter_removals(self, peers: Mapping[str, ElectionPeer], now: float) -> Iterator[tuple[str, ...]]:
         """Yield, for each voter that should be removed, the list without that voter.
@@ -251,7 +240,7 @@ class LeaderTerm:
 
     def _is_voter_dead(self, name: str, peer: ElectionPeer | None, now: float) -> bool:
         """Return whether a voter has been gone for long, or was forgotten."""
-        if (peer is not None and peer.is_present) or self.lease.has_valid_promise(name, now):
+        if (peer is not None and peer.is_present) or self.lease.has_recent_promise(name, now):
             return False
         since = peer.since if peer is not None else self.started_at
         return name in self.forgotten_voters or now >= since + self.config.forget_after
@@ -263,6 +252,6 @@ class LeaderTerm:
                 name not in self.fence.voters
                 and peer.has_cluster_storage
                 and not peer.outdated
-                and self.lease.has_valid_promise(name, now)
+                and self.lease.has_recent_promise(name, now)
             ):
                 yield tuple(sorted({*self.fence.voters, name}))

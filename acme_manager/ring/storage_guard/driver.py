@@ -107,7 +107,7 @@ class StorageGuardDriver:
     """Guards access to the fence record, and maintains the identity record. `run` must be running.
 
     The fence record is withheld while storage is not the cluster's, or has a format that this program can't read. So
-    such a node can't become or remain the leader. Each storage operation times out after one lease duration; a write of
+    such a node can't become or remain the leader. Each storage operation times out after `storage_timeout`; a write of
     the fence record gets longer.
     """
 
@@ -224,7 +224,7 @@ class StorageGuardDriver:
             )
         while self._is_leader():  # noqa: ASYNC110 ends at the next read of the fence record
             await trio.sleep(0.1)
-        with trio.move_on_after(self._lease_config.lease):
+        with trio.move_on_after(self._lease_config.storage_timeout):
             while self._quorum.get_leader_name() is None:  # noqa: ASYNC110 a leader's renewal may take a while to arrive
                 await trio.sleep(0.1)
         leader = self._quorum.get_leader_name()
@@ -506,6 +506,6 @@ class StorageGuardDriver:
         self.error = WrongStorage(reason) if reason else None
 
     async def _run_with_timeout(self, operation: Callable[[], Awaitable[T]], timeout: float | None = None) -> T:
-        seconds = timeout or self._lease_config.lease
+        seconds = timeout or self._lease_config.storage_timeout
         with raise_on_timeout(seconds, StorageUnavailable(f"storage did not answer within {seconds:g} s")):
             return await operation()

@@ -21,6 +21,7 @@ import trio
 
 from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.errors import NotAuthenticated, StateNotCurrent, Unavailable
+from acme_manager.ports.cluster import has_responsive_leader
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.access.users import UserDirectory
@@ -185,7 +186,7 @@ class AccessFreshness:
     async def _confirm_outage(self) -> bool:
         started_at = trio.current_time()
         with trio.move_on_after(_PEER_TIMEOUT_SECONDS):
-            if await self._sync_with_majority() and self._cluster.get_leader_name() is None:
+            if await self._sync_with_majority() and not has_responsive_leader(self._cluster):
                 self._outage_confirmed_at = started_at
                 return True
         return False

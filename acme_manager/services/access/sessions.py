@@ -51,6 +51,7 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
+from acme_manager.ports.cluster import has_responsive_leader
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.logouts import RevokedSessions
 from acme_manager.services.access.offboarded_users import OffboardedUsers, describe_unreadable_offboarding
@@ -310,7 +311,7 @@ class WebSessions:
             raise RateLimited(f"'{name}' has logged in too often: try again in {wait + 0.5:.0f} s", wait)
         self._login_buckets.record_attempt(bucket_key, now)
         session_id = secrets.token_urlsafe(18)
-        if self._cluster.get_leader_name() is None:
+        if not has_responsive_leader(self._cluster):
             self._ids_created_without_leader.put(session_id, True)
         return LoginSession(
             id=session_id,

@@ -65,7 +65,7 @@ class IsolationMonitor:
     def explain_blocked_port(self) -> str | None:
         """Return an error if this follower can't reach storage or the leader's API, while other nodes can."""
         leader = self._cluster.get_leader_name()
-        if leader is None or leader == self._cluster.name:
+        if leader is None or leader == self._cluster.name or self._cluster.is_leader_silent():
             return None
         failing_since = self._storage_failing_since
         if failing_since is not None and trio.current_time() - failing_since >= _MAX_STORAGE_FAILURE_SECONDS:

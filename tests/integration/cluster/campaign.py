@@ -39,7 +39,7 @@ from tests.integration.cluster.clients import (
 from tests.integration.cluster.history import History, Outcome, Write, check
 from tests.integration.cluster.nemesis import FAULTS, Nemesis, plan
 from tests.integration.cluster.observers import OrderBook
-from tests.parts.cluster import ZONE, Cluster, open_cluster
+from tests.parts.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
 from tests.parts.hosts import open_hosts, why_no_hosts
 from tests.parts.node import API_KEY
 from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
@@ -109,7 +109,7 @@ async def run(
     options = {"command": extract_commit(commit, folder / "source").server_command} if commit else {}
     async with (
         open_hosts(folder, ["n1", "n2", "n3"]) as network,
-        open_cluster(folder, network=network, flags=(_RECONCILE,), **options) as cluster,
+        open_cluster(folder, network=network, flags=(_RECONCILE, SHORT_LEASE), **options) as cluster,
         _open_workload(cluster, random.Random(rng.random()), load.record_writers) as workload,
     ):
         book = OrderBook(cluster.to_ca, cluster.to_bao)

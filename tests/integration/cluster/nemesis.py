@@ -73,7 +73,7 @@ class Step:
 def plan(rng: random.Random, faults: Sequence[str], seconds: float, nodes: int) -> list[Step]:
     """Return steps that contain every fault, and fill at least that time.
 
-    Every fault comes once before any fault comes again, and outlasts a lease (3 s).
+    Every fault comes once before any fault comes again, and outlasts the campaign's lease (3 s).
     """
     steps: list[Step] = []
     deck: list[str] = []

@@ -28,21 +28,21 @@ from tests.integration.cluster.asking import (
     written_with_one_retry,
 )
 from tests.integration.site import case, eventually
-from tests.parts.cluster import Cluster, members_told_by, open_cluster, stop_gracefully
+from tests.parts.cluster import SHORT_LEASE, Cluster, members_told_by, open_cluster, stop_gracefully
 from tests.parts.faults import Hold
 from tests.parts.node import Node
 from tests.parts.openbao import ENGINE
 from tests.parts.program import PATIENCE
 from tests.parts.stock import fill, has_picture
 
-LEASE = 3.0  # seconds; the default
+VOTER_STARTUP_SECONDS = 3.0
 FINALIZE = "POST /finalize-order/"
 METADATA = "/api/v1/certificate/metadata"
 LONG_PAUSE_SECONDS = 6
 
 
 async def test_failover_loses_and_repeats_nothing(tmp_path: Path) -> None:
-    async with open_cluster(tmp_path) as cluster:
+    async with open_cluster(tmp_path, flags=(SHORT_LEASE,)) as cluster:
         for scenario in (
             its_death_costs_seconds_and_nothing_else,
             once_it_slept_through_its_lease_it_answers_no_write_as_leader,
@@ -152,7 +152,7 @@ async def a_graceful_stop_is_seen_by_no_client_that_retries_once(cluster: Cluste
     async with trio.open_nursery() as asking:
         for _ in range(4):
             asking.start_soon(keep_asking, [*cluster.nodes])
-        await trio.sleep(LEASE)  # who has just started grants nothing for so long
+        await trio.sleep(VOTER_STARTUP_SECONDS)  # who has just started grants nothing for so long
         await wait_for_more(answers, 10)
         leader.program.send(signal.SIGTERM)
         await until_written(others[0])
@@ -256,7 +256,7 @@ async def reads(node: Node, certificate: dict[str, Any]) -> bool:
 
 
 async def test_all_nodes_restart_with_the_same_data_and_one_leader(tmp_path: Path) -> None:
-    async with open_cluster(tmp_path) as cluster:
+    async with open_cluster(tmp_path, flags=(SHORT_LEASE,)) as cluster:
         async with cluster.nodes[0].client() as client:
             created = await client.post("/api/v1/certificate", json=certificate_request("www.example.test"))
             assert created.status_code == 201, created.text

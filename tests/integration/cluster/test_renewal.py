@@ -23,7 +23,7 @@ from tests.integration.cluster.asking import certificate_request, metadata, no_o
 from tests.integration.cluster.clients import OWNER, Reader
 from tests.integration.cluster.observers import OrderBook
 from tests.integration.site import eventually, leaf
-from tests.parts.cluster import ZONE, Cluster, open_cluster
+from tests.parts.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
 from tests.parts.faults import FaultProxy, Forward, Hold, HungUp, Reply
 from tests.parts.node import Node
 
@@ -69,7 +69,7 @@ class Watcher(Reader):
 
 async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewing_them(tmp_path: Path) -> None:
     life = round(LIFE * slowness())
-    async with open_cluster(tmp_path, validity=life) as cluster:
+    async with open_cluster(tmp_path, validity=life, flags=(SHORT_LEASE,)) as cluster:
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         watchers = [Watcher(node, paths=[], pause=life / 25) for node in cluster.nodes]
         domains = list(islice(early_names(), CERTIFICATES))

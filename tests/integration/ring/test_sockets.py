@@ -104,7 +104,7 @@ async def test_three_nodes_share_writes_and_survive_their_leader(envelope: Gossi
         with trio.fail_after(PATIENCE):
             while len(leader.ring.get_statistics()["voters"]) < 3:  # noqa: ASYNC110 the leader adds one at a time
                 await trio.sleep(0.02)
-        await trio.sleep_until(started_at + _LEASE_SECONDS + 0.2)  # a node may not change its vote just after its start
+        await trio.sleep_until(started_at + 3.2)  # a node may not change its vote just after its start
         with capture_logs() as logs:
             leader.scope.cancel()  # immediately, but the node still releases its lease
             new = await agreed([node for node in nodes if node is not leader])

@@ -30,7 +30,6 @@ from acme_manager.domain.limits.sizes import (
 )
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.ports.issuance import PlacedOrder
-from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import open_ring
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
@@ -48,8 +47,7 @@ async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Worl
     """A node that leads a ring of its own."""
     address = RingAddress(bind=("10.0.0.1", 7946), host="10.0.0.1")
     with MemoryNetwork(random.Random(1)).transport(address.host) as transport:
-        # The largest requests block the event loop, on a busy machine for longer than the usual lease.
-        settings = RingSettings(name="n1", address=address, config=RingConfig(lease=60.0))
+        settings = RingSettings(name="n1", address=address)
         async with open_ring(
             settings, transport=transport, fences=MemoryFence(), clock=clock, rng=random.Random(1)
         ) as ring:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from tests.simulation.cluster.leases import describe_lease
 from tests.simulation.cluster.run import Result, simulate
 from tests.simulation.cluster.world import Broken
 
@@ -18,6 +19,10 @@ def main(arguments: Sequence[str]) -> int:
     """0: every invariant held. 1: one did not, and its seed has been printed."""
     options = _parse(arguments)
     seeds = range(options.start, options.start + options.seeds) if options.seed is None else [options.seed]
+    if options.leases:
+        for lease in options.leases:
+            _print_line(describe_lease(lease, seeds))
+        return 0
     how = {"expire": options.expire, "lasting": options.lasting, "strangers": options.strangers, "meets": options.meets}
     if options.trace:
         return max(_replay(seed, nodes, how) for seed in seeds for nodes in options.nodes)
@@ -47,6 +52,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--lasting", action="store_true", help="let faults last for minutes, and a majority die")
     parser.add_argument("--strangers", type=int, default=0, help="how many more nodes have another storage (0)")
     parser.add_argument("--meets", action="store_true", help="let packets of another cluster arrive, and go there")
+    parser.add_argument("--leases", type=float, nargs="+", help="only compare these leases under stalls and crashes")
     parser.add_argument("--trace", action="store_true", help="print everything that happens")
     return parser.parse_args(arguments)
 

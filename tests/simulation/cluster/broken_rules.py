@@ -12,17 +12,18 @@ from acme_manager.ring.election.candidacy import Candidacy
 from acme_manager.ring.election.fence import ElectionPeer
 from acme_manager.ring.election.leadership import ElectionStateMachine
 from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
-from acme_manager.ring.election.messages import Effect, FenceWriteOutcome, LeaseRenewalReply, WriteFence
+from acme_manager.ring.election.messages import Effect, FenceWriteOutcome, LeaseRenewalReply, VoteReply, WriteFence
 from acme_manager.ring.election.term import LeaderTerm
 from tests.simulation.cluster.node import Node, Work
 
 _voter_init, _voter_renew = LeaseVoter.__init__, LeaseVoter.renew_lease
 _fence_written, _begin_write = ElectionStateMachine.on_fence_written, Candidacy.begin_fence_write
+_vote_reply = Candidacy.record_vote_reply
 _next_voters = LeaderTerm.propose_next_voter_list
 
 
 def _grant_twice(voter: LeaseVoter, claim: LeaderClaim, now: float, *, is_sole_voter: bool = False) -> bool:
-    return voter._make_promise(claim, now, voter._lease_seconds)
+    return voter._make_promise(claim, now, voter._vote_promise_seconds)
 
 
 def _start_free(voter: LeaseVoter, config: LeaseConfig, now: float) -> None:
@@ -32,13 +33,13 @@ def _start_free(voter: LeaseVoter, config: LeaseConfig, now: float) -> None:
 
 def _promise_less(voter: LeaseVoter, claim: LeaderClaim, now: float, promise: float) -> bool:
     """Take every leader for one of this release."""
-    return _voter_renew(voter, claim, now, LeaseConfig().renewal_promise_seconds)
+    return _voter_renew(voter, claim, now, LeaseConfig().base_promise_seconds)
 
 
 def _start_soon(voter: LeaseVoter, config: LeaseConfig, now: float) -> None:
     """Wait after the start only for promises that leaders of this release have asked for."""
     _voter_init(voter, config, now)
-    voter.can_vote_from = now + config.renewal_promise_seconds
+    voter.can_vote_from = now + config.base_promise_seconds
 
 
 def _shorten(voter: LeaseVoter, claim: LeaderClaim, now: float, promise: float) -> bool:
@@ -70,9 +71,8 @@ def _count_from_the_answer(core: ElectionStateMachine, name: str, reply: LeaseRe
         core._leader_term.lease.record_promise(name, core._leader_term.lease.register_request(now))
 
 
-def _count_as_extension(term: LeaderTerm, voter_name: str, request_number: int) -> None:
-    term.lease.record_promise(voter_name, request_number)
-    term.votes.record_promise(voter_name, term.votes.register_request(term.lease.get_promise_start(voter_name)))
+def _ignore_uptime(candidacy: Candidacy, name: str, reply: VoteReply) -> bool:
+    return _vote_reply(candidacy, name, replace(reply, uptime_ms=candidacy.min_uptime_ms))
 
 
 def _everyone_in_sight(term: LeaderTerm, peers: Mapping[str, ElectionPeer], now: float) -> tuple[str, ...] | None:
@@ -118,7 +118,6 @@ RULES: Mapping[str, Mapping[str, Any]] = {
         _ELECTION + "leases.LeaseVoter.would_grant_vote": lambda voter, claim, now: True,
     },
     "a leader ignores its lease": {_ELECTION + "term.LeaderTerm.get_leadership_expiry": lambda leader_term: math.inf},
-    "every renewal counts as an extension": {_ELECTION + "term.LeaderTerm.record_promise": _count_as_extension},
     "a winner does not check its lease after writing the fence": {
         _ELECTION + "leadership.ElectionStateMachine.on_fence_written": _trust_the_fence,
         _ELECTION + "candidacy.Candidacy.begin_fence_write": _write_without_end,
@@ -145,6 +144,12 @@ RULES: Mapping[str, Mapping[str, Any]] = {
         _SIMULATION + "node.Node.knows_order": lambda *_: False,
     },
     "a new leader does not compare its map with storage": {_SIMULATION + "node.Node._reconcile": _do_nothing},
+}
+LEASE_SETTING_RULES: Mapping[str, Mapping[str, Any]] = {
+    "a candidate ignores the uptime of voters": {_ELECTION + "candidacy.Candidacy.record_vote_reply": _ignore_uptime},
+    "a candidate ignores the recorded lease": {
+        _ELECTION + "leadership.ElectionStateMachine._compute_min_uptime_ms": lambda core: 0
+    },
 }
 LONG_FAULT_RULES: Mapping[str, Mapping[str, Any]] = {
     "a leader needs no storage": {

@@ -204,6 +204,7 @@ class Faults:
 
     def end(self) -> Sequence[Node]:
         """End the faults, except that a minority may stay unreachable. Return the nodes that can communicate."""
+        self._upgrade_outdated_nodes()
         self._aside = self._choose_aside()
         aside = {node.name for node in self._aside}
         self.cluster.world.note("faults", f"end, but for {sorted(aside)}")
@@ -221,6 +222,13 @@ class Faults:
         self._calm()
         for node in self.cluster.nodes:
             self._bring_back(node)
+
+    def _upgrade_outdated_nodes(self) -> None:
+        for node in self.cluster.nodes:
+            if node.upgraded_at <= self.cluster.world.now:
+                node.earlier = 0.0
+            if node.is_outdated:
+                node.crash()
 
     def _choose_aside(self) -> list[Node]:
         rng = self.cluster.world.rng

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 import attrs
@@ -18,10 +18,12 @@ from acme_manager.ring.election.messages import (
     Effect,
     FenceWriteOutcome,
     LeaderChanged,
+    LeaseRenewalReply,
     LeaseRenewalRequest,
     LostLeadership,
     ReadFence,
     SendElectionMessage,
+    VoteReply,
     WriteFence,
 )
 from acme_manager.ring.shared_map.entries import SharedMapEntry
@@ -33,20 +35,11 @@ from tests.simulation.cluster.copies import Copy
 from tests.simulation.cluster.outside import FENCE, CertificateAuthority, Journal, Record, Storage
 from tests.simulation.cluster.world import Broken, Network, World
 
-
-class EarlierLease(LeaseConfig, frozen=True, kw_only=True):
-    """As of releases whose leaders ask for as long a promise as candidates, without naming it."""
-
-    @property
-    def renewal_promise_seconds(self) -> float:
-        return self.lease
-
-    @property
-    def renew_interval(self) -> float:
-        return self.lease / 3
-
-
-CONFIG, EARLIER = LeaseConfig(forget_after=20.0), EarlierLease(forget_after=20.0)
+CONFIG = LeaseConfig(forget_after=20.0)
+# Releases before storage format 30, which know no lease setting.
+FIXED_LEASE = attrs.evolve(CONFIG, leader_lease=2.0)
+# Releases whose leaders ask for as long a promise as candidates, without naming it.
+EARLIER = attrs.evolve(FIXED_LEASE, base_promise_seconds=3.0, renew_interval=1.0)
 SYNC_EVERY = 1.5
 RECONCILE_EVERY = 8.0
 STRANGER = "stranger"
@@ -112,7 +105,8 @@ class Node:
     others: list[str]
     check_leases: Callable[[], None]
     earlier: float  # the number of its runs that use an earlier release
-    extends_leases: bool
+    leases: Sequence[float]  # each start picks one of these settings; empty if no release has the setting
+    upgraded_at: float  # when storage gets format 30; older releases then still vote, but can't read the fence record
     core: ElectionStateMachine | None = None
     life: int = 0
     paused: bool = False
@@ -137,6 +131,16 @@ class Node:
         """Return True if the node currently runs an earlier release."""
         return self._config is EARLIER
 
+    @property
+    def has_fixed_lease(self) -> bool:
+        """Return True if the node currently runs a release before storage format 30."""
+        return self.is_earlier or self._config is FIXED_LEASE
+
+    @property
+    def is_outdated(self) -> bool:
+        """Return True if the node's release can't read storage."""
+        return self.has_fixed_lease and self.world.now >= self.upgraded_at
+
     def local(self) -> float:
         return self.offset + self.world.now * self.rate
 
@@ -145,10 +149,16 @@ class Node:
         self.left = self.paused = self.stopping = False
         self.copy = Copy(self.storage)
         self.peers, self._works, self._queue, self._led = {}, {}, [], (None, 0)
-        self._config = EARLIER if self.world.rng.random() < self.earlier else CONFIG
+        is_older = self.world.rng.random() < self.earlier
+        if not self.leases:
+            self._config = EARLIER if is_older else FIXED_LEASE
+        elif is_older:
+            self._config = self.world.rng.choice([EARLIER, FIXED_LEASE])
+        else:
+            self._config = attrs.evolve(CONFIG, leader_lease=self.world.rng.choice(self.leases))
         self.core = ElectionStateMachine(self._config, self.name, random.Random(self.world.rng.random()), self.local())
         self.core.takeover_enabled = True
-        self.world.note(self.name, "starts" + " in an earlier release" * self.is_earlier)
+        self.world.note(self.name, f"starts with lease {self._config.leader_lease}" + " (fixed)" * self.has_fixed_lease)
         self._set_timer()
         self.world.after(self.world.rng.random() * SYNC_EVERY, self.mine(self._sync))
         self.world.after(RECONCILE_EVERY, self.mine(self._reconcile_again))
@@ -240,6 +250,10 @@ class Node:
 
     def _restrict_to_release(self, message: Any) -> Any:
         """Return a message reduced to the parts that this node's release sends or reads."""
+        if self.has_fixed_lease and isinstance(message, LeaseRenewalRequest | LeaseRenewalReply):
+            message = replace(message, lease_ms=0)
+        if self.has_fixed_lease and isinstance(message, VoteReply):
+            message = replace(message, uptime_ms=0)
         earlier = self.is_earlier and isinstance(message, LeaseRenewalRequest)
         return replace(message, promise_ms=0, successor="") if earlier else message
 
@@ -257,6 +271,7 @@ class Node:
     def see(self, peers: dict[str, ElectionPeer]) -> None:
         """Apply the failure detector's view of the other nodes."""
         assert self.core is not None
+        self.core.leader_lease_enabled = self.world.now >= self.upgraded_at and not self.has_fixed_lease
         if self.is_earlier:  # then every node may vote
             peers = {name: replace(peer, has_cluster_storage=True) for name, peer in peers.items()}
         if peers != self.peers:
@@ -268,7 +283,7 @@ class Node:
             match effect:
                 case SendElectionMessage():
                     self.network.send(self.name, effect.to, self._restrict_to_release(effect.message))
-                case ReadFence() if is_stranger(self.name):
+                case ReadFence() if is_stranger(self.name) or self.is_outdated:
                     self.world.after(0.01, self.mine(self._fence_read), None)
                 case ReadFence():
                     self.storage.get(self.name, FENCE, self.mine(self._fence_read))
@@ -466,9 +481,6 @@ class Node:
         return order_records is not None and order_records.op == operation.number
 
     def _reconcile_again(self) -> None:
-        assert self.core is not None
-        if self.extends_leases and not self.is_earlier:
-            self._perform(self.core.extend_lease(self.local()))  # as before a garbage collection
         term = self.term()
         if term is not None and FENCE not in self._works:
             self._begin(FENCE, self._reconcile(term))

@@ -6,7 +6,7 @@ A seed determines everything. `simulate(seed)` raises Broken naming the invarian
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from unittest import mock
 
 import attrs
@@ -18,12 +18,12 @@ from acme_manager.ring.shared_map import store
 from acme_manager.ring.types import MemberStatus
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.lasting import LongFaults
-from tests.simulation.cluster.node import STRANGER, Ask, Node, Operation, is_stranger
+from tests.simulation.cluster.node import CONFIG, STRANGER, Ask, Node, Operation, is_stranger
 from tests.simulation.cluster.outside import FENCE, CertificateAuthority, Record, Storage
 from tests.simulation.cluster.world import Broken, Network, World
 
 STORM = 60.0  # seconds of faults
-ELECTED_WITHIN = 10.0
+ELECTED_WITHIN = 8.0  # after the lease
 EQUAL_WITHIN = 30.0
 TAKEN_OVER_WITHIN = 75.0
 UNNOTICED_FOR = 5.0
@@ -92,6 +92,7 @@ class Cluster:
         expire: bool = False,
         lasting: bool = False,
         strangers: int = 0,
+        fixed_lease: bool = False,
         meets: Cluster | None = None,
         lines: list[str] | None = None,
     ) -> None:
@@ -111,6 +112,11 @@ class Cluster:
         names = [f"node{number}" for number in range(1, nodes + 1)]
         names += [f"{STRANGER}{number}" for number in range(1, strangers + 1)]
         earlier = rng.choice([0.0, 0.5]) if meets is None else 0.0
+        leases: Sequence[float] = ()
+        upgraded_at = math.inf
+        if not fixed_lease:
+            leases = rng.choice([(2.0,), (CONFIG.leader_lease,), (2.0, 4.0, 6.0, 15.0)])
+            upgraded_at = rng.choice([math.inf if earlier else 0.0, rng.uniform(0, STORM / 2)])
         self.nodes = [
             Node(
                 name,
@@ -123,7 +129,8 @@ class Cluster:
                 others=[other for other in names if other != name],
                 check_leases=self.check_leases,
                 earlier=earlier,
-                extends_leases=seed % 4 == 1,
+                leases=leases,
+                upgraded_at=upgraded_at,
             )
             for name in names
         ]
@@ -168,6 +175,15 @@ class Cluster:
         for cluster in self._both():
             cluster.check_end()
         return self._result()
+
+    def run_until(self, condition: Callable[[], object]) -> float:
+        """Run without faults until the condition holds, and return the seconds that have passed. Raises Broken."""
+        started_at = self.world.now
+        while not condition():
+            if self.world.now > started_at + TAKEN_OVER_WITHIN:
+                raise Broken(f"the awaited state was not reached in {TAKEN_OVER_WITHIN:g} s")
+            self._run(0.05)
+        return self.world.now - started_at
 
     def _both(self) -> Sequence[Cluster]:
         """This cluster, and the one that it meets, if any: that has no faults of its own."""
@@ -244,14 +260,15 @@ class Cluster:
 
     def _check_elected(self, talking: Sequence[Node]) -> None:
         """Invariant 5, first half. Whoever leads must lead on: a calm network has no reason to change it."""
-        for _ in range(int(ELECTED_WITHIN / 0.5)):
+        seconds = max(self.nodes[0].leases, default=CONFIG.base_promise_seconds) + ELECTED_WITHIN
+        for _ in range(int(seconds / 0.5)):
             self._run(0.5)
         leader = self.leader()
         if not self.talking_majority({node.name for node in self.nodes if node not in talking}):
             return  # a leader that was set aside has taken some of them off the list while its lease ran on
         if leader is None or leader not in talking:
             names = ", ".join(node.name for node in talking)
-            raise Broken(f"5: {names} could talk for {ELECTED_WITHIN:g} s and have no leader")
+            raise Broken(f"5: {names} could talk for {seconds:g} s and have no leader")
 
     def _check_untouched(self, talking: Sequence[Node]) -> None:
         """Invariant 7. Whoever is cut off from a majority that has a leader lets it lead on, and stays read-only."""
@@ -332,6 +349,7 @@ def simulate(
     expire: bool = False,
     lasting: bool = False,
     strangers: int = 0,
+    fixed_lease: bool = False,
     meets: bool = False,
     lines: list[str] | None = None,
 ) -> Result:
@@ -340,9 +358,10 @@ def simulate(
     `expire`: tombstones expire so quickly that absent nodes miss deletions altogether. `lasting`: faults last for
     minutes, and only a minority is available for a while at the end. `strangers`: the number of extra nodes with
     another storage. `meets`: another cluster, with another storage, has nodes with the same names and addresses.
+    `fixed_lease`: all nodes use the short lease from before storage format 30, which leaves the smallest margins.
     """
     life = SHORT_LIFE if expire else store.TOMBSTONE_TTL_SECONDS
     with mock.patch.object(store, "TOMBSTONE_TTL_SECONDS", life):
         others = Cluster(seed, nodes=nodes, lines=lines) if meets else None
         how = {"expire": expire, "lasting": lasting, "strangers": strangers, "meets": others, "lines": lines}
-        return Cluster(seed, nodes=nodes, **how).run()
+        return Cluster(seed, nodes=nodes, fixed_lease=fixed_lease, **how).run()

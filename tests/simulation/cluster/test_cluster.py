@@ -12,11 +12,13 @@ from acme_manager.ring.protocol.meta import ClusterOrigin
 from tests.simulation.cluster.__main__ import main
 from tests.simulation.cluster.broken_rules import (
     FIRST_SEEDS,
+    LEASE_SETTING_RULES,
     LONG_FAULT_RULES,
     RULES,
     VOTER_CHANGES,
     vote_with_any_storage,
 )
+from tests.simulation.cluster.leases import restart_voters_of_isolated_leader
 from tests.simulation.cluster.run import simulate
 from tests.simulation.cluster.world import Broken
 
@@ -90,6 +92,15 @@ def test_long_fault_simulation_detects_broken_rule(rule: str, patches: Mapping[s
             run_seeds(FIRST_SEEDS[rule], lasting=True)
 
 
+@pytest.mark.parametrize("downgrades", [False, True])
+@pytest.mark.parametrize("rule", LEASE_SETTING_RULES)
+def test_restart_with_a_shorter_lease_is_safe_unless_a_rule_is_broken(rule: str, downgrades: bool) -> None:
+    restart_voters_of_isolated_leader(downgrades=downgrades)
+    ((target, replacement),) = LEASE_SETTING_RULES[rule].items()
+    with mock.patch(target, replacement), pytest.raises(Broken, match=r"^1: "):
+        restart_voters_of_isolated_leader(downgrades=downgrades)
+
+
 def test_the_simulation_notices_when_a_node_with_another_storage_gets_a_vote() -> None:
     with mock.patch(VOTER_CHANGES, vote_with_any_storage), pytest.raises(Broken, match=r"^9: "):
         simulate(0, strangers=1)
@@ -105,7 +116,7 @@ def test_the_simulation_notices_when_another_cluster_is_listened_to() -> None:
 
 def run_seeds(first: int, *, lasting: bool = False) -> None:
     for seed in range(first, first + ENOUGH):
-        simulate(seed, nodes=3 if seed % 2 or lasting else 5, lasting=lasting)
+        simulate(seed, nodes=3 if seed % 2 or lasting else 5, lasting=lasting, fixed_lease=True)
 
 
 def test_a_seed_replays_event_by_event() -> None:
@@ -133,3 +144,10 @@ def test_command_prints_full_trace_of_a_seed(capsys: pytest.CaptureFixture[str])
     output = capsys.readouterr().out
     assert "LEADS term" in output
     assert "Result(seed=3" in output
+
+
+def test_command_compares_leases(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--seeds", "1", "--leases", "3", "6"]) == 0
+    short, default = capsys.readouterr().out.splitlines()
+    assert "3 s: 100%" in short
+    assert "3 s: 0%" in default

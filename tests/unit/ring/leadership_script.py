@@ -39,6 +39,7 @@ class Script:
     log: list[tuple[float, str, Effect]] = attrs.field(factory=list)
     write: Callable[[WriteFence], FenceWriteOutcome] | None = None
     cores: dict[str, ElectionStateMachine] = attrs.field(factory=dict)
+    lease: float = 0.0  # of the nodes that start from now on; 0 as before storage format 30
 
     def __attrs_post_init__(self) -> None:
         for name in self.names:
@@ -47,7 +48,9 @@ class Script:
     def start(self, name: str) -> ElectionStateMachine:
         self.down.discard(name)
         self.statuses[name] = MemberStatus.ALIVE
-        self.cores[name] = ElectionStateMachine(CONFIG, name, random.Random(f"{name} {self.now}"), self.now)
+        config = LeaseConfig(leader_lease=self.lease) if self.lease else CONFIG
+        self.cores[name] = ElectionStateMachine(config, name, random.Random(f"{name} {self.now}"), self.now)
+        self.cores[name].leader_lease_enabled = bool(self.lease)
         self.notify_members()
         return self.cores[name]
 
@@ -124,9 +127,9 @@ class Script:
         return reported_leaders[-1] if reported_leaders else None
 
 
-def three() -> Script:
+def three(lease: float = 0.0) -> Script:
     """Three nodes, all of them voters, and one that leads."""
-    script = Script(THREE)
+    script = Script(THREE, lease=lease)
     script.run(5)
     assert script.voters() == tuple(THREE)
     return script

@@ -175,6 +175,7 @@ def test_flags_become_settings() -> None:
             ring_instance_id="node1",
             ring_join_members="10.0.0.3",
             ring_heartbeat_timeout=10.0,
+            ring_leader_lease=9.0,
             ring_keep_instance_in_ring_on_shutdown=False,
         ),
         api_url="http://127.0.0.1:8989",
@@ -183,6 +184,7 @@ def test_flags_become_settings() -> None:
     assert settings.name == "node1"
     assert settings.envelope == GossipEnvelope(label=b"prod", keyring=keyring)
     assert settings.lease.forget_after == 30.0
+    assert settings.lease.leader_lease == 9.0
     assert not settings.keep_on_shutdown
     assert list(map(str, settings.list_seeds(("node1", "node2")))) == [
         "10.0.0.3:7946",

@@ -4,7 +4,6 @@ import gc
 import sys
 import weakref
 from functools import partial
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -79,7 +78,7 @@ async def test_old_garbage_is_collected_once_the_heap_has_doubled(
     garbage = weakref.ref(Cycle())
     gc.freeze()
     try:
-        async with run_in_background(partial(collect_when_heap_has_doubled, loaded, AsyncMock(return_value=2.0))):
+        async with run_in_background(partial(collect_when_heap_has_doubled, loaded)):
             await trio.sleep(600)
             tasks = MANY_TASKS
             blocks = 600_000  # the connections explain this growth
@@ -94,34 +93,3 @@ async def test_old_garbage_is_collected_once_the_heap_has_doubled(
             assert garbage() is not None  # the heap has not doubled again
     finally:
         gc.unfreeze()
-
-
-@pytest.mark.parametrize("trigger", ["the node stops leading", "the heap doubles again"])
-async def test_collection_that_would_outlast_the_lease_is_postponed(autojump_clock, monkeypatch, trigger):
-    blocks = 10_000_000
-    monkeypatch.setattr(sys, "getallocatedblocks", lambda: blocks)
-    collect = Mock(return_value=5.0)
-    monkeypatch.setattr(garbage_collection, "_collect_whole_heap", collect)
-    prepare_for_pause = AsyncMock(return_value=2.0)
-    loaded = trio.Event()
-    loaded.set()
-    async with run_in_background(partial(collect_when_heap_has_doubled, loaded, prepare_for_pause)):
-        await trio.sleep(600)
-        blocks = 25_000_000
-        await trio.sleep(600)
-        collect.assert_not_called()
-        if trigger == "the node stops leading":
-            prepare_for_pause.return_value = float("inf")
-        else:
-            blocks *= 2
-        await trio.sleep(600)
-        collect.assert_called_once()
-
-
-async def test_survivors_of_a_slow_collection_are_not_scanned_again(autojump_clock, monkeypatch):
-    monkeypatch.setattr(garbage_collection, "_SLOW_COLLECTION_SECONDS", 0.0)
-    async with run_in_background(limit_gc_pauses):
-        await trio.sleep(1)
-        survivor = Cycle()
-        gc.collect()
-        assert not any(tracked is survivor for tracked in gc.get_objects())

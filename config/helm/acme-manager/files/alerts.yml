@@ -321,7 +321,7 @@ groups:
           description: "The node's clock differs from the clock of Prometheus. Run `timedatectl` on each machine to find the clock skew, and correct it. No restart is needed: renewal times are recalculated automatically."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-nodes-clock-differs-from-other-clocks'
 
-      # A leader that stalls for 1.3 s may lose its lease. Single stalls are normal, for example during a live migration.
+      # A leader that stalls for 5 s may lose its default lease. Single stalls are normal, for example during a live migration.
       - alert: EventLoopBlocked
         expr: |
           increase(acme_manager_event_loop_delay_seconds_count[10m])

@@ -54,6 +54,7 @@ complete -c acme-manager-server -o ring.instance-interface-names -x -d 'Comma-se
 complete -c acme-manager-server -o ring.instance-port -x -d 'TCP and UDP port for gossip between cluster nodes. 0: any free port.'
 complete -c acme-manager-server -o ring.join-members -x -d 'Cluster nodes to join: host:port, separated by commas.'
 complete -c acme-manager-server -o ring.keep-instance-in-ring-on-shutdown -d 'After a shutdown, keep this node in the list of cluster members, marked LEAVING, instead of removing it.'
+complete -c acme-manager-server -o ring.leader-lease -x -d 'How long the other nodes wait for a silent leader before they elect another, from 2s to 15s. A longer lease tolerates longer stalls, but delays the failover after a crash.'
 complete -c acme-manager-server -o ring.memberlist.abort-if-fast-join-fails -d 'Gossip: has no effect; accepted so that existing unit files keep working.'
 complete -c acme-manager-server -o ring.memberlist.abort-if-join-fails -d 'Gossip: has no effect; accepted so that existing unit files keep working.'
 complete -c acme-manager-server -o ring.memberlist.acquire-writer-timeout -x -d 'Gossip: has no effect; accepted so that existing unit files keep working.'

@@ -397,6 +397,22 @@ async def test_a_write_waits_for_the_next_leader() -> None:
         assert response.status_code == 201
 
 
+async def test_a_write_waits_as_long_as_the_lease_of_a_silent_leader_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Follower(NOWHERE)
+    monkeypatch.setattr(Follower, "is_leader_silent", lambda _cluster: True)
+    async with open_server() as leader, follower(cluster, waits=IMPATIENT) as client:
+        bearer = leader.api.token()
+
+        async def elect() -> None:
+            await trio.sleep(3 * QUICK)
+            cluster.url = leader.url
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(elect)
+            response = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
+        assert response.status_code == 201
+
+
 async def test_the_next_leader_may_be_this_node_itself() -> None:
     cluster = Follower(NOWHERE)
     async with (

@@ -81,5 +81,5 @@ def test_a_founder_need_not_wait_for_itself_unless_it_was_forced() -> None:
     for forced in (False, True):
         candidacy = Candidacy(local_name="node1", boot_id=8, config=CONFIG, voters=("node1",), forced=forced)
         assert (candidacy.begin_vote(1, LeaseVoter(CONFIG, 0), 0) is None) is forced
-    candidacy.begin_vote(1, LeaseVoter(CONFIG, -CONFIG.lease), 0)
+    candidacy.begin_vote(1, LeaseVoter(CONFIG, -CONFIG.vote_promise_seconds), 0)
     assert candidacy.begin_fence_write(0) == WriteFence(FenceRecord(term=1, holder="node1", voters=("node1",)), 0)

@@ -65,7 +65,7 @@ def test_a_lost_leader_is_replaced_within_two_leases() -> None:
     script = three()
     lost = leader_of(script)
     script.stop(lost)
-    script.run(2 * CONFIG.lease)
+    script.run(2 * CONFIG.vote_promise_seconds)
     assert leader_of(script) != lost
     assert script.fence is not None
     assert script.fence.term == 2
@@ -75,7 +75,7 @@ def test_the_successor_whom_a_dead_leader_named_leads_as_soon_as_the_last_promis
     script = three()
     lost = leader_of(script)
     script.stop(lost)
-    script.run(CONFIG.renewal_promise_seconds)
+    script.run(CONFIG.base_promise_seconds)
     assert leader_of(script) == min({*THREE} - {lost})
 
 
@@ -101,7 +101,7 @@ def test_a_leader_that_lost_the_majority_stops_before_others_may_elect() -> None
             script.stop(name)
     script.run(10)
     (lost,) = [when for when, _, effect in script.log if isinstance(effect, LostLeadership)]
-    assert lost <= began + CONFIG.compute_trusted_seconds(CONFIG.lease)
+    assert lost <= began + CONFIG.compute_trusted_seconds(CONFIG.vote_promise_seconds)
     assert script.leader() is None
     assert script.voters() == tuple(THREE)
 
@@ -110,14 +110,14 @@ def test_paused_leader_detects_lease_expiry_from_clock_alone() -> None:
     script = three()
     core = script.cores[leader_of(script)]
     assert core.get_leader_term(script.now) == 1
-    assert core.get_leader_term(script.now + CONFIG.lease) is None
-    assert core.get_leader_name(script.now + CONFIG.lease) is None
+    assert core.get_leader_term(script.now + CONFIG.vote_promise_seconds) is None
+    assert core.get_leader_name(script.now + CONFIG.vote_promise_seconds) is None
 
 
 def test_late_replies_do_not_revive_expired_lease() -> None:
     script = three()
     name = leader_of(script)
-    core, woken = script.cores[name], script.now + CONFIG.lease
+    core, woken = script.cores[name], script.now + CONFIG.vote_promise_seconds
     effects = core.handle_message("node9", LeaseRenewalReply(1, 0, 1, granted=True, established_term=1), woken)
     assert effects[0] == LostLeadership(1, "the lease expired")
     assert core.get_leader_term(woken) is None
@@ -137,7 +137,7 @@ def test_a_winner_whose_lease_ran_out_while_it_wrote_the_record_does_not_lead() 
     script.run(4)
     name, write = held_back[0]
     core = script.cores[name]
-    script.run(CONFIG.compute_trusted_seconds(CONFIG.lease))
+    script.run(CONFIG.compute_trusted_seconds(CONFIG.vote_promise_seconds))
     script.do(name, core.on_fence_written(write, FenceWriteOutcome.OK, script.now))
     assert script.leader() is None
     script.write = None
@@ -244,7 +244,7 @@ def test_a_minority_that_restarts_waits_for_the_others() -> None:
 def test_a_forced_node_becomes_the_only_voter_after_one_lease() -> None:
     script = Script([], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
     script.start("node2").force_new_cluster()
-    script.run(CONFIG.lease - 0.1)
+    script.run(CONFIG.vote_promise_seconds - 0.1)
     assert script.leader() is None
     script.run(3)
     assert script.leader() == "node2"
@@ -340,7 +340,7 @@ def test_pending_voter_change_requires_lease_from_both_lists() -> None:
     script.down.clear()
     script.run(2)
     script.stop("node2")
-    script.run(CONFIG.lease)
+    script.run(CONFIG.vote_promise_seconds)
     assert script.losses() == ["the lease expired"]
 
 
@@ -349,11 +349,12 @@ def test_pre_vote_makes_no_promise_but_vote_does() -> None:
     for trial, number in ((True, 1), (True, 2), (False, 3)):
         (sent,) = core.handle_message("node2", VoteRequest(5, 1, number, trial), 0)
         assert sent == SendElectionMessage(
-            "node2", VoteReply(5, 1, number, trial, granted=True, highest_known_term=0 if trial else 5)
+            "node2",
+            VoteReply(5, 1, number, trial, granted=True, highest_known_term=0 if trial else 5, uptime_ms=10_000),
         )
     (refused,) = core.handle_message("node3", VoteRequest(6, 1, 1, pre_vote=False), 0)
     assert refused == SendElectionMessage(
-        "node3", VoteReply(6, 1, 1, pre_vote=False, granted=False, highest_known_term=5)
+        "node3", VoteReply(6, 1, 1, pre_vote=False, granted=False, highest_known_term=5, uptime_ms=10_000)
     )
 
 
@@ -399,7 +400,7 @@ def asked_for_votes(core: ElectionStateMachine) -> list[Effect]:
 
 @pytest.mark.parametrize("stopped", [False, True])
 def test_voters_of_failed_candidacy_are_released(stopped: bool) -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -CONFIG.lease)
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -CONFIG.vote_promise_seconds)
     life = asked_for_votes(core)[0].message.boot_id
     assert core.next_deadline() == CONFIG.resend_interval
     after = core.resign(0.5) if stopped else core.tick(CONFIG.vote_timeout)
@@ -431,7 +432,7 @@ def test_only_last_stopping_node_marks_fence_vacant() -> None:
 
 def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
     core, fence = (
-        ElectionStateMachine(CONFIG, "node9", random.Random(1), -CONFIG.lease),
+        ElectionStateMachine(CONFIG, "node9", random.Random(1), -CONFIG.vote_promise_seconds),
         FenceRecord(term=4, holder="node1", voters=("node1",)),
     )
 
@@ -459,6 +460,6 @@ def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
     core.handle_message("node1", LeaseRenewalRequest(4, 1, 1), now)
     assert core.get_unreachable_leader(now) is None
     assert core.seconds_until_takeover(now) is None
-    assert core.get_unreachable_leader(now + CONFIG.lease) == "node1"
-    core.resign(now + CONFIG.lease)
-    assert core.seconds_until_takeover(now + CONFIG.lease) is None
+    assert core.get_unreachable_leader(now + CONFIG.vote_promise_seconds) == "node1"
+    core.resign(now + CONFIG.vote_promise_seconds)
+    assert core.seconds_until_takeover(now + CONFIG.vote_promise_seconds) is None

@@ -43,7 +43,7 @@ class Chance(random.Random):
 
 def node(name: str = "node1") -> ElectionStateMachine:
     """A node that has been up for long enough to vote, at time 0."""
-    core = ElectionStateMachine(CONFIG, name, Chance(1), -CONFIG.lease)
+    core = ElectionStateMachine(CONFIG, name, Chance(1), -CONFIG.vote_promise_seconds)
     members = ["node0", *THREE]  # the first is no voter
     core.update_members([ElectionPeer(name=member, joined_at=place) for place, member in enumerate(members)], 0)
     return core
@@ -121,7 +121,7 @@ def test_resigning_leader_sends_ten_releases_unless_another_node_leads() -> None
         if new_leader_seen:
             core.handle_message("node2", LeaseRenewalRequest(2, 1, 1), 2)
             assert core.tick(2.5) == []
-            assert core.tick(2 + CONFIG.lease) == [LeaderChanged(None, 2)]
+            assert core.tick(2 + CONFIG.vote_promise_seconds) == [LeaderChanged(None, 2)]
             assert core.next_deadline() == math.inf  # it won't lead again
         else:
             assert times == pytest.approx([1 + 0.1 * number for number in range(1, 10)])
@@ -194,7 +194,7 @@ def test_a_vote_is_given_once_and_makes_way_for_the_candidate() -> None:
     assert core.next_deadline() == math.inf  # it still waits for the record
     core.handle_message("node2", VoteRequest(5, 1, 1, pre_vote=False), 0)
     assert core.on_fence_read(VOTERS, 7, 0) == []
-    assert core.next_deadline() == pytest.approx(CONFIG.lease + CONFIG.candidacy_stagger / 2)
+    assert core.next_deadline() == pytest.approx(CONFIG.vote_promise_seconds + CONFIG.candidacy_stagger / 2)
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_an_older_record_is_believed_only_if_storage_was_replaced(
     core.handle_message("node2", LeaseRenewalRequest(4, 1, 1, version=9), 0)
     if replaced:
         core.on_storage_replaced()
-    core.tick(CONFIG.lease)
+    core.tick(CONFIG.vote_promise_seconds)
     now = core.next_deadline()
     assert core.tick(now) == [ReadFence()]
     assert [send.message.version for send in core.on_fence_read(VOTERS, read_version, now)] == sent_versions
@@ -216,7 +216,7 @@ def test_an_older_record_is_believed_only_if_storage_was_replaced(
 
 @pytest.mark.parametrize("seed", range(5))
 def test_winner_writes_fence_and_then_notifies_all_nodes(seed: int) -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(seed), -CONFIG.lease)
+    core = ElectionStateMachine(CONFIG, "node1", random.Random(seed), -CONFIG.vote_promise_seconds)
     core.tick(0)
     effects = core.on_fence_read(VOTERS, 7, 0)
     for term, trial in ((0, True), (5, False)):
@@ -230,7 +230,7 @@ def test_winner_writes_fence_and_then_notifies_all_nodes(seed: int) -> None:
     assert effects == [WriteFence(FenceRecord(term=5, holder="node1", voters=tuple(THREE)), 7)]
     leads, leader_changed, *renewals = core.on_fence_written(effects[0], FenceWriteOutcome.OK, 0)
     assert (leads, leader_changed) == (
-        BecameLeader(5, CONFIG.compute_trusted_seconds(CONFIG.lease)),
+        BecameLeader(5, CONFIG.compute_trusted_seconds(CONFIG.vote_promise_seconds)),
         LeaderChanged("node1", 5),
     )
     assert [send.to for send in renewals] == ["node2", "node3"]

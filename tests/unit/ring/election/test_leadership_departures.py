@@ -61,7 +61,7 @@ def test_a_voter_that_was_stopped_can_be_forgotten_at_once() -> None:
     script = three()
     stopped = followers(script)[0]
     leave(script, stopped)
-    script.run(CONFIG.lease)
+    script.run(CONFIG.vote_promise_seconds)
     leader = leader_of(script)
     script.do(leader, script.cores[leader].forget_voter(stopped, script.now))
     assert stopped not in script.voters()

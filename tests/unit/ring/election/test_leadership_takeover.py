@@ -93,7 +93,9 @@ def test_a_vote_needs_the_newest_record_and_a_program_that_reads_storage(
     core.update_members([ElectionPeer(name="node2", outdated=outdated)], 0)
     (reply,) = [
         effect.message
-        for effect in core.handle_message("node2", VoteRequest(5, 1, 1, pre_vote=False, version=version), CONFIG.lease)
+        for effect in core.handle_message(
+            "node2", VoteRequest(5, 1, 1, pre_vote=False, version=version), CONFIG.vote_promise_seconds
+        )
         if isinstance(effect, SendElectionMessage)
     ]
     assert isinstance(reply, VoteReply)

@@ -13,39 +13,16 @@ CONFIG = LeaseConfig()
 A1, A2, B1, B2, B3 = (LeaderClaim(term, name, 1) for term, name in [(1, "a"), (2, "a"), (1, "b"), (2, "b"), (3, "b")])
 
 
-def test_all_durations_follow_from_the_lease() -> None:
-    durations = {
-        "renewal_promise_seconds": 2.0,
-        "renew_interval": 0.5,
-        "resend_interval": 0.2,
-        "vote_timeout": 1.0,
-        "candidacy_stagger": 0.3,
-        "fence_heartbeat_interval": 6.0,
-        "fence_write_timeout": 6.0,
-        "storage_outage_timeout": 15.0,
-        "takeover_quiet_period": 9.0,
-        "claim_interval": 2.0,
-    }
-    assert (CONFIG.lease, CONFIG.drift, CONFIG.forget_after) == (3, 0.05, 180)
-    assert CONFIG.compute_trusted_seconds(2) == pytest.approx(2 * 0.95 / 1.05 - 0.05)
-    for times in (1, 10):
-        config = LeaseConfig(lease=3.0 * times)
-        assert {name: getattr(config, name) / times for name in durations} == pytest.approx(durations)
-        assert config.compute_trusted_seconds(config.lease) == pytest.approx(
-            times * CONFIG.compute_trusted_seconds(CONFIG.lease)
-        )
-
-
 def voter() -> LeaseVoter:
     """Return a voter that, at time 0, has been up long enough to vote."""
-    return LeaseVoter(CONFIG, -CONFIG.lease)
+    return LeaseVoter(CONFIG, -CONFIG.vote_promise_seconds)
 
 
 def test_a_voter_that_has_just_started_grants_nothing_but_renews() -> None:
     fresh = LeaseVoter(CONFIG, 0)
     assert not fresh.would_grant_vote(A1, 2.9)
     assert not fresh.grant_vote(A1, 2.9)
-    assert fresh.renew_lease(B2, 2.9, CONFIG.lease)
+    assert fresh.renew_lease(B2, 2.9, CONFIG.vote_promise_seconds)
     assert fresh.get_promised_claim(5.8) == B2
     assert not fresh.grant_vote(LeaderClaim(3, "a", 1), 5.8)
     assert fresh.grant_vote(LeaderClaim(3, "a", 1), 5.9)
@@ -100,20 +77,20 @@ def test_a_released_promise_frees_the_voter_at_once_but_not_the_term() -> None:
 
 def test_late_renewal_of_released_term_is_refused() -> None:
     lease_voter = voter()
-    assert lease_voter.renew_lease(A1, 0, CONFIG.lease)
+    assert lease_voter.renew_lease(A1, 0, CONFIG.vote_promise_seconds)
     assert lease_voter.release_promise(A1, 1)
-    assert not lease_voter.renew_lease(A1, 1, CONFIG.lease)
+    assert not lease_voter.renew_lease(A1, 1, CONFIG.vote_promise_seconds)
     assert lease_voter.get_promised_claim(1) is None
 
 
 def test_a_leader_of_a_higher_term_takes_over_a_promise_and_one_of_a_lower_term_does_not() -> None:
     lease_voter = voter()
     assert lease_voter.grant_vote(A2, 0)
-    assert not lease_voter.renew_lease(B1, 1, CONFIG.lease)
-    assert not lease_voter.renew_lease(B2, 1, CONFIG.lease)
-    assert lease_voter.renew_lease(B3, 1, CONFIG.lease)
-    assert not lease_voter.renew_lease(A2, 1, CONFIG.lease)
-    assert not lease_voter.renew_lease(A2, 10, CONFIG.lease)
+    assert not lease_voter.renew_lease(B1, 1, CONFIG.vote_promise_seconds)
+    assert not lease_voter.renew_lease(B2, 1, CONFIG.vote_promise_seconds)
+    assert lease_voter.renew_lease(B3, 1, CONFIG.vote_promise_seconds)
+    assert not lease_voter.renew_lease(A2, 1, CONFIG.vote_promise_seconds)
+    assert not lease_voter.renew_lease(A2, 10, CONFIG.vote_promise_seconds)
 
 
 CLAIMS = st.sampled_from([LeaderClaim(term, name, life) for term in range(1, 5) for name in "ab" for life in (1, 2)])
@@ -130,41 +107,39 @@ def test_a_vote_never_breaks_a_promise_that_runs(steps: list[tuple[str, LeaderCl
         if action == "grant" and lease_voter.grant_vote(claim, now):
             assert before in {None, claim}
             votes += [claim] if before is None else []
-        elif action == "renew" and lease_voter.renew_lease(claim, now, CONFIG.lease):
+        elif action == "renew" and lease_voter.renew_lease(claim, now, CONFIG.vote_promise_seconds):
             assert before is None or before == claim or before.term < claim.term
         elif action == "release":
             lease_voter.release_promise(claim, now)
             assert lease_voter.get_promised_claim(now) == (None if before == claim else before)
-        assert lease_voter.get_promised_claim(now + CONFIG.lease) is None
+        assert lease_voter.get_promised_claim(now + CONFIG.vote_promise_seconds) is None
     assert [claim.term for claim in votes] == sorted({claim.term for claim in votes})
 
 
-@given(st.floats(0.1, 60), st.floats(-0.05, 0.05), st.floats(-0.05, 0.05))
+@given(st.floats(2, 15), st.floats(-0.05, 0.05), st.floats(-0.05, 0.05))
 def test_lease_expires_before_promise_under_any_clock_drift(lease: float, slow: float, fast: float) -> None:
-    config = LeaseConfig(lease=lease)
-    for promise in (config.lease, config.renewal_promise_seconds):
-        assert config.compute_trusted_seconds(promise) / (1 + slow) < promise / (1 + fast)
-        assert config.compute_trusted_seconds(promise) > 0.85 * promise
+    assert CONFIG.compute_trusted_seconds(lease) / (1 + slow) < lease / (1 + fast)
+    assert CONFIG.compute_trusted_seconds(lease) > 0.85 * lease
 
 
 def test_two_renewals_in_a_row_may_be_lost_and_the_third_may_take_a_quarter_of_a_second() -> None:
-    assert CONFIG.compute_trusted_seconds(CONFIG.renewal_promise_seconds) > 3 * CONFIG.renew_interval + 0.25
+    assert CONFIG.compute_trusted_seconds(CONFIG.base_promise_seconds) > 3 * CONFIG.renew_interval + 0.25
 
 
 def test_promise_has_requested_length_and_never_shortens_earlier_promise() -> None:
     lease_voter = voter()
     assert lease_voter.grant_vote(A1, 0)
     assert lease_voter.renew_lease(A1, 0.5, 2)
-    assert lease_voter.promise_expires_at == CONFIG.lease
+    assert lease_voter.promise_expires_at == CONFIG.vote_promise_seconds
     assert lease_voter.renew_lease(A1, 2, 2)
     assert lease_voter.promise_expires_at == 4
     assert lease_voter.renew_lease(A2, 3, 0.5)
     assert lease_voter.promise_expires_at == 3.5
 
 
-def test_promise_longer_than_startup_wait_is_refused() -> None:
+def test_promise_longer_than_the_longest_lease_is_refused() -> None:
     lease_voter = voter()
-    assert not lease_voter.renew_lease(A1, 0, CONFIG.lease + 0.001)
+    assert not lease_voter.renew_lease(A1, 0, 15.001)
     assert lease_voter.get_promised_claim(0) is None
 
 
@@ -177,7 +152,7 @@ def test_two_majorities_have_a_member_in_common_also_when_the_lists_differ_by_on
 
 
 def test_lease_expires_without_majority_of_promises() -> None:
-    lease = LeaderLease(CONFIG, CONFIG.lease)
+    lease = LeaderLease(CONFIG, CONFIG.vote_promise_seconds)
     first = lease.register_request(10)
     assert lease.get_majority_expiry("abc") == -math.inf
     lease.record_promise("a", first)
@@ -194,27 +169,27 @@ def test_lease_expires_without_majority_of_promises() -> None:
 
 
 def test_reply_to_unknown_request_is_ignored() -> None:
-    lease = LeaderLease(CONFIG, CONFIG.lease)
+    lease = LeaderLease(CONFIG, CONFIG.vote_promise_seconds)
     lease.record_promise("a", 5)
     assert lease.get_majority_expiry("a") == -math.inf
 
 
 def test_reply_after_promise_expiry_is_ignored() -> None:
-    lease = LeaderLease(CONFIG, CONFIG.lease)
+    lease = LeaderLease(CONFIG, CONFIG.vote_promise_seconds)
     first = lease.register_request(0)
-    lease.register_request(lease.trusted_seconds)
+    lease.register_request(CONFIG.leader_lease)
     lease.record_promise("a", first)
     assert lease.get_promise_start("a") == -math.inf
 
 
 def test_promise_counts_from_request_time() -> None:
-    lease = LeaderLease(CONFIG, CONFIG.lease)
+    lease = LeaderLease(CONFIG, CONFIG.vote_promise_seconds)
     first = lease.register_request(0)
     lease.register_request(1)
     lease.record_promise("a", first)
     assert lease.get_promise_start("a") == 0
-    assert lease.has_valid_promise("a", lease.trusted_seconds - 0.1)
-    assert not lease.has_valid_promise("a", lease.trusted_seconds)
+    assert lease.has_recent_promise("a", lease.trusted_seconds - 0.1)
+    assert not lease.has_recent_promise("a", lease.trusted_seconds)
     assert lease.get_majority_expiry("a") == lease.trusted_seconds
     assert lease.get_majority_expiry("ab") == -math.inf
 

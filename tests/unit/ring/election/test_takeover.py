@@ -56,7 +56,7 @@ def test_takeover_waits_twice_the_leader_timeout_and_reports_remaining_time(
         began = began if number else now
         takeover.record_successful_claim(number + 2, sent, now)
     now += later
-    left = began + 2 * SLOWEST + max([*gaps, now - sent + CONFIG.lease]) - now
+    left = began + 2 * SLOWEST + max([*gaps, now - sent + CONFIG.vote_promise_seconds]) - now
     assert takeover.seconds_until_takeover(now) == pytest.approx(max(0.0, left), abs=1e-6)
     assert takeover.can_take_over(now) is (takeover.seconds_until_takeover(now) == 0)
     takeover.record_read_version(99, now)  # another node has written the record

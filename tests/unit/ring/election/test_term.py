@@ -19,7 +19,7 @@ BEGAN = 100.0
 
 def led(voters: tuple[str, ...] = THREE) -> LeaderTerm:
     """A term of node1 that has just begun."""
-    votes = LeaderLease(CONFIG, CONFIG.lease)
+    votes = LeaderLease(CONFIG, CONFIG.vote_promise_seconds)
     number = votes.register_request(BEGAN)
     for name in voters:
         votes.record_promise(name, number)
@@ -44,7 +44,7 @@ def test_renewal_is_sent_to_all_and_resent_to_silent_nodes() -> None:
         return {send.to: send.message for send in term.build_due_renewals(voter, peers, now)}
 
     assert due_renewals(BEGAN) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 1, 7, 2000, ""))
-    assert voter.promise_expires_at == BEGAN + CONFIG.renewal_promise_seconds
+    assert voter.promise_expires_at == BEGAN + CONFIG.base_promise_seconds
     assert due_renewals(BEGAN + 0.1) == {}
     again = BEGAN + CONFIG.resend_interval
     assert term.next_deadline() == again

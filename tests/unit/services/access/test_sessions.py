@@ -286,6 +286,19 @@ async def test_a_session_lasts_as_configured_and_never_longer_than_its_token() -
         instance.sessions.log_in_with_api_key("wrong")
 
 
+async def test_majority_confirms_a_session_while_a_dead_leaders_lease_runs(autojump_clock, monkeypatch) -> None:
+    instance = node()
+    cookie = await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+    instance.storage.down = StorageUnavailable("unreachable")
+    instance.cluster.leading = False
+    instance.cluster.is_replica_current = False
+    monkeypatch.setattr(instance.cluster, "get_leader_name", lambda: "other")
+    with pytest.raises(StateNotCurrent):
+        await instance.sessions.load_session(cookie)
+    monkeypatch.setattr(instance.cluster, "is_leader_silent", lambda: True)
+    assert await instance.sessions.load_session(cookie) is not None
+
+
 async def test_isolated_node_accepts_only_the_sessions_that_it_has_created_since(autojump_clock, monkeypatch) -> None:
     instance = node()
     earlier = await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
