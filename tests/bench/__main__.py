@@ -17,6 +17,8 @@ _BENCHES = {
     "failover": "time without writes after the leader has died or stopped",
     "sites": "the same for nodes at three distant sites, with their own storage; needs root",
     "busy": "changes of leader while other programs keep the machine busy",
+    "stalls": "changes of leader when the leader stands still for three seconds",
+    "crashes": "failed and held writes when a leader with embedded storage is killed",
     "renewals": "renewals with 100,000 certificates",
     "catalogue": "tables and figures of the web UI with 50,000 certificates",
     "requests": "how long a single request can block the event loop",
@@ -39,9 +41,10 @@ _PUBLISHED = ("issue", "api", "ui", "cold-start", "failover", "sites", "agent", 
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
-_COMPARING_BENCHES = ("issue", "start", "agent", "agents", "connections")  # these can measure another commit too
+# These can measure another commit too.
+_COMPARING_BENCHES = ("issue", "start", "agent", "agents", "connections", "busy", "stalls", "crashes")
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
-_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
+_CA = ("issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
     "pebble": ("pebble", (*_CA, "start")),

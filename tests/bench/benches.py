@@ -19,7 +19,6 @@ from tests.bench.admin_cli import bench_cli
 from tests.bench.agent import bench_agent
 from tests.bench.agents import bench_agents
 from tests.bench.api import bench_api
-from tests.bench.busy import bench_busy
 from tests.bench.catalogue import bench_catalogue
 from tests.bench.connections import bench_connections
 from tests.bench.contenders import select_contenders
@@ -34,6 +33,7 @@ from tests.bench.imports import bench_imports
 from tests.bench.issue import Plan, bench_issue
 from tests.bench.journeys import bench_journeys
 from tests.bench.large_requests import bench_requests
+from tests.bench.leader_faults import bench_busy, bench_crashes, bench_stalls
 from tests.bench.plugins import bench_plugins
 from tests.bench.renewals import bench_renewals
 from tests.bench.ring import bench_ring
@@ -74,7 +74,9 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "cold-start": partial(bench_cold_start, given.certificates or 100_000, rounds),
         "failover": partial(bench_failover, rounds=given.rounds or 10, stops=given.stops, tokens=given.tokens or 0),
         "sites": partial(bench_sites, rounds),
-        "busy": partial(bench_busy, given.seconds),
+        "busy": partial(bench_busy, given.seconds, sources),
+        "stalls": partial(bench_stalls, rounds, sources),
+        "crashes": partial(bench_crashes, rounds, sources),
         "plugins": partial(bench_plugins, rounds),
         "renewals": partial(bench_renewals, 100_000, 20),
         "catalogue": partial(bench_catalogue, 50_000, 5),

@@ -187,8 +187,9 @@ def _print_kills(kills: Sequence[Steps]) -> None:
     waits = [kill.answered for kill in kills]
     say(f"\nkill -9 of the leader, {len(kills)} rounds: seconds until a write through another node succeeds")
     say(
-        f"  {spread(waits, 2)}; targets: median below 2.5 ({_met(statistics.median(waits) < 2.5)}), worst below 3.3 "
-        f"({_met(max(waits) < 3.3)})"
+        f"  {spread(waits, 2)}; targets: "
+        f"median below {_LEASE + 0.5:g} ({_met(statistics.median(waits) < _LEASE + 0.5)}), "
+        f"worst below {_LEASE + 1.3:g} ({_met(max(waits) < _LEASE + 1.3)})"
     )
     say(steps_table(kills))
     say(

@@ -15,8 +15,8 @@ import trio
 from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
+from tests.bench.leader_faults import wait_for_whole_cluster
 from tests.bench.parts import BenchFailed
-from tests.parts.cluster import leader_told_by
 from tests.parts.embedded import Embedded, open_embedded_cluster
 from tests.parts.hosts import Network, open_hosts, why_no_hosts
 from tests.parts.node import AS_ADMINISTRATOR, Node
@@ -54,17 +54,17 @@ async def _measure(cluster: Embedded, network: Network, rounds: int, round_trip:
         for node in cluster.nodes:
             node.program.start()
             nursery.start_soon(node.answering)
-    leader = await _whole(cluster)
+    leader = await wait_for_whole_cluster(cluster)
     other = next(node for node in cluster.nodes if node is not leader)
     near, far = [await _write_times(node) for node in (leader, other)]
     kills = []
     cuts = []
     for _ in range(rounds):
-        leader = await _whole(cluster)
+        leader = await wait_for_whole_cluster(cluster)
         kills.append(await _measure_write_outage(cluster, leader, partial(_kill, cluster)))
         leader.program.start()
         await leader.answering()
-        leader = await _whole(cluster)
+        leader = await wait_for_whole_cluster(cluster)
         cuts.append(await _measure_write_outage(cluster, leader, lambda node: network.cut_off(node.program.place)))
         await network.heal()
         await network.delay(round_trip / 2)
@@ -73,18 +73,6 @@ async def _measure(cluster: Embedded, network: Network, rounds: int, round_trip:
 
 async def _kill(cluster: Embedded, node: Node) -> None:
     cluster.power_off(node)
-
-
-async def _whole(cluster: Embedded) -> Node:
-    """Wait until all nodes reach storage and agree on the leader, and return the leader."""
-    await cluster.until_whole()
-    with trio.fail_after(_TIMEOUT_SECONDS):
-        while True:
-            reported_leaders = {await leader_told_by(node) for node in cluster.nodes}
-            for node in cluster.nodes:
-                if reported_leaders == {node.name}:
-                    return node
-            await trio.sleep(_PAUSE)
 
 
 async def _write_times(node: Node) -> list[float]:
