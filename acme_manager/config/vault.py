@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from itertools import accumulate
 from pathlib import Path
 from typing import Annotated
 
@@ -21,6 +22,9 @@ from acme_manager.util.backoff import Backoff
 
 EMBEDDED_STORAGE_HOST = "embedded-storage"
 """The host name under which embedded storage appears in the log."""
+
+ELECTION_HOLD_SECONDS = 15.0
+"""How long requests wait for an election, of the cluster's leader or of the leader of embedded storage."""
 
 
 @attrs.frozen(kw_only=True)
@@ -50,8 +54,11 @@ class VaultConfig:
     def for_embedded_storage(cls, socket: Path | None, role_id: str, secret_id: str) -> VaultConfig:
         """Return the settings with which an AppRole reaches this node's embedded storage.
 
-        The retries span a failover.
+        The retries span an election.
         """
+        min_delay = 0.2
+        max_delay = 2.0
+        total_delays = enumerate(accumulate(Backoff(min_delay, max_delay)), start=1)
         return cls(
             url=f"http://{EMBEDDED_STORAGE_HOST}",
             allow_plain_http=True,  # nothing leaves this host
@@ -61,9 +68,9 @@ class VaultConfig:
             secret_engine="secret",  # noqa: S106 a path
             certificate_prefix="certificates",
             token_prefix="tokens",  # noqa: S106 a path
-            retry_max=7,  # within ten seconds
-            retry_wait_min=0.2,
-            retry_wait_max=2.0,
+            retry_max=next(retries for retries, seconds in total_delays if seconds >= ELECTION_HOLD_SECONDS),
+            retry_wait_min=min_delay,
+            retry_wait_max=max_delay,
         )
 
     @property

@@ -19,6 +19,7 @@ _BENCHES = {
     "busy": "changes of leader while other programs keep the machine busy",
     "stalls": "changes of leader when the leader stands still for three seconds",
     "crashes": "failed and held writes when a leader with embedded storage is killed",
+    "planned-stops": "failed requests while the leader of embedded storage is stopped 30 times",
     "renewals": "renewals with 100,000 certificates",
     "catalogue": "tables and figures of the web UI with 50,000 certificates",
     "requests": "how long a single request can block the event loop",
@@ -42,7 +43,7 @@ _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 # These can measure another commit too.
-_COMPARING_BENCHES = ("issue", "start", "agent", "agents", "connections", "busy", "stalls", "crashes")
+_COMPARING_BENCHES = ("issue", "start", "agent", "agents", "connections", "busy", "stalls", "crashes", "planned-stops")
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
@@ -69,7 +70,7 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("what", nargs="?", choices=[*_BENCHES, *_GROUPS], default="all", metavar="what")
     parser.add_argument("--rounds", type=_count, help="default 3; failover: kills, default 10")
-    parser.add_argument("--stops", type=_count, default=3, help="failover: graceful stops")
+    parser.add_argument("--stops", type=_count, help="graceful stops; failover: default 3; planned-stops: default 30")
     parser.add_argument("--tokens", type=_count, help="failover: tokens to create first, default none")
     sizes = "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000)"
     parser.add_argument("--certificates", type=_count, help=sizes)

@@ -34,6 +34,7 @@ from tests.bench.issue import Plan, bench_issue
 from tests.bench.journeys import bench_journeys
 from tests.bench.large_requests import bench_requests
 from tests.bench.leader_faults import bench_busy, bench_crashes, bench_stalls
+from tests.bench.planned_stops import bench_planned_stops
 from tests.bench.plugins import bench_plugins
 from tests.bench.renewals import bench_renewals
 from tests.bench.ring import bench_ring
@@ -72,12 +73,15 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "ring": partial(bench_ring, rounds=rounds, seconds=given.seconds),
         "start": partial(bench_start, rounds, sources),
         "cold-start": partial(bench_cold_start, given.certificates or 100_000, rounds),
-        "failover": partial(bench_failover, rounds=given.rounds or 10, stops=given.stops, tokens=given.tokens or 0),
+        "failover": partial(
+            bench_failover, rounds=given.rounds or 10, stops=given.stops or 3, tokens=given.tokens or 0
+        ),
         "sites": partial(bench_sites, rounds),
         "busy": partial(bench_busy, given.seconds, sources),
         "stalls": partial(bench_stalls, rounds, sources),
         "crashes": partial(bench_crashes, rounds, sources),
         "plugins": partial(bench_plugins, rounds),
+        "planned-stops": partial(bench_planned_stops, given.stops or 30, sources),
         "renewals": partial(bench_renewals, 100_000, 20),
         "catalogue": partial(bench_catalogue, 50_000, 5),
         "requests": partial(bench_requests, 10_000),

@@ -126,6 +126,17 @@ class Embedded:
         logs = "\n".join(f"{node.name}: {node.program.log()[-2000:]}" for node in self.nodes)
         raise AssertionError(f"no whole storage after {within:g} s: {seen}\n{logs}")
 
+    async def wait_for_active_node(self) -> Node:
+        """Return the node that leads the storage."""
+        with trio.fail_after(60):
+            while True:
+                for node in self.nodes:
+                    with suppress(VaultNoResponseError):
+                        async with self.keeper(node) as keeper:
+                            if not (await keeper.fetch_health()).standby:
+                                return node
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
+
     async def create_alone(self, node: Node) -> None:
         """Make a node that is waiting for its peers create the storage without them."""
         await self.until_said("storage create")

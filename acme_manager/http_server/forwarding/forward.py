@@ -27,6 +27,7 @@ import trio
 from quart import Response, current_app
 from werkzeug.exceptions import NotFound
 
+from acme_manager.config.vault import ELECTION_HOLD_SECONDS
 from acme_manager.errors import (
     OUTCOME_UNKNOWN_ADVICE,
     ApprovalPending,
@@ -103,7 +104,7 @@ class ForwardingTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     response: float = 270.0  # for the leader's response if the caller sets no limit; only issuing takes this long
     grace: float = 2.0  # added to the leader's deadline, so that the leader can report the timeout itself
     leader_election: float = 5.0  # for a leader to become reachable; nothing has been done until then
-    short_outage: float = 15.0  # requests wait for a leader until the cluster has had none for this long
+    short_outage: float = ELECTION_HOLD_SECONDS  # requests wait until the cluster has had no leader for this long
     drain: float = 20.0  # for writes in progress, before a leader that is stopping hands over
     max_hold: float = 35.0  # for all retries of one request; longer than a handover
     retry_delay: float = 0.1  # between attempts to reach the same leader

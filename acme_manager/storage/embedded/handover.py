@@ -12,6 +12,7 @@ from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.administration import fetch_raft_state
 from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, RaftServer, plan_voter_changes
 from acme_manager.storage.embedded.node import StorageNode
+from acme_manager.storage.embedded.step_down import step_down
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 
 _log = structlog.get_logger(__name__)
@@ -33,8 +34,16 @@ async def hand_over_storage(node: StorageNode) -> None:
     async with node.make_admin_client(node.keys) as admin_client:
         if await node.refresh_members():
             await _wait_until_surplus_nodes_are_demoted(node, admin_client)
-        with trio.move_on_after(_STEP_DOWN_TIMEOUT_SECONDS), suppress(VaultNoResponseError, VaultResponseError):
-            await _step_down_if_leader(admin_client)
+        try:
+            with trio.fail_after(_STEP_DOWN_TIMEOUT_SECONDS):
+                await _step_down_if_leader(node, admin_client)
+        except (VaultNoResponseError, VaultResponseError, trio.TooSlowError) as error:
+            _log.warning(
+                "the storage handover failed; this node stops anyway, and the remaining nodes elect a storage leader. "
+                "No action is needed",
+                reason=str(error) or "no other node became active in time",
+                alerted_as="storage",
+            )
 
 
 async def _wait_until_surplus_nodes_are_demoted(node: StorageNode, admin_client: BaoAdminClient) -> None:
@@ -57,11 +66,11 @@ async def _wait_until_surplus_nodes_are_demoted(node: StorageNode, admin_client:
         )
 
 
-async def _step_down_if_leader(admin_client: BaoAdminClient) -> None:
+async def _step_down_if_leader(node: StorageNode, admin_client: BaoAdminClient) -> None:
     """Step down, and wait for the next leader, unless storage stops with this node anyway."""
     if (await admin_client.fetch_health()).standby or not (await fetch_raft_state(admin_client)).failure_tolerance:
         return
-    await admin_client.send_request("POST", "sys/step-down")
+    await step_down(node, admin_client)
     while True:
         await trio.sleep(_POLL_SECONDS)
         with suppress(VaultNoResponseError, VaultResponseError):

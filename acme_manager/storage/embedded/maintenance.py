@@ -43,6 +43,7 @@ from acme_manager.storage.embedded.node import (
     retire_old_secret,
 )
 from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
+from acme_manager.storage.embedded.step_down import step_down
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.util.clock import SystemClock
 
@@ -82,6 +83,7 @@ class _RaftMaintenance:
         self.metrics = metrics
         self._hosts: Collection[str] = self._place.members  # of all members: there may be more than this node lists
         self._leaderless_since = ""  # empty while there is a leader
+        self._last_leader: str | None = None  # a server ID; empty without a leader, and None before the first check
         self._problem = ""
         self._problem_since = 0.0
         self._foreign_members_message = ""
@@ -111,6 +113,7 @@ class _RaftMaintenance:
             ):
                 # There is no leader, or one of which our OpenBao does not know.
                 state = None
+            self._log_leader_change(state)
             try:
                 membership = await (
                     self._maintain_with_leader(state) if state else self._check_membership_without_leader()
@@ -130,6 +133,17 @@ class _RaftMaintenance:
                 continue
             if membership is not RaftMembership.MEMBER:
                 return membership
+
+    def _log_leader_change(self, state: RaftState | None) -> None:
+        """Log storage elections on every node, because the log of a node that has stopped may be lost."""
+        leader = state.leader if state else ""
+        if leader == self._last_leader:
+            return
+        if not leader:
+            _log.info("this node reaches no storage leader; requests wait for the storage election")
+        elif self._last_leader is not None:
+            _log.info("storage has elected a leader", leader=leader)
+        self._last_leader = leader
 
     async def _maintain_with_leader(self, state: RaftState) -> RaftMembership:
         servers = state.servers.values()
@@ -153,7 +167,7 @@ class _RaftMaintenance:
             for change, server_id in await self._plan_membership_changes(servers):
                 if change == STEP_DOWN:
                     _log.info("this node was scaled away; handing storage leadership to another node")
-                    await self.bao.admin_client.send_request("POST", "sys/step-down")
+                    await step_down(self.node, self.bao.admin_client)
                     return membership
                 await self._change_raft_membership(change, server_id)
             if trio.current_time() > self._next_key_check:
@@ -227,7 +241,7 @@ class _RaftMaintenance:
 
     async def _step_down_as_leader(self, reason: str) -> None:
         self.metrics.handovers.labels(str(self.node.folder.path), reason).inc()
-        await self.bao.admin_client.send_request("POST", "sys/step-down")
+        await step_down(self.node, self.bao.admin_client)
 
     def _set_failure_tolerance_metric(self, failures: int) -> None:
         self.metrics.tolerance.labels(str(self.node.folder.path)).set(failures)

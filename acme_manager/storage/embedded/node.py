@@ -362,6 +362,7 @@ class StorageNode:
     dev_options: DevModeOptions = attrs.field(factory=DevModeOptions)
     snapshots: SnapshotSchedule | None = None
     # Hosts that the ring has forgotten, until the storage has as well.
+    stepped_down: trio.Event = attrs.field(factory=trio.Event, init=False)  # see step_down.py
     hosts_to_remove: set[str] = attrs.field(factory=set)
     unaudited_snapshots: list[Path] = attrs.field(factory=list)  # scheduled snapshots that are not in the audit log yet
     hosts_with_free_disk: set[str] = attrs.field(factory=set)  # other nodes only

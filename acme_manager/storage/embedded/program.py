@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 import signal
@@ -67,6 +68,7 @@ class OpenBaoProcess:
         self._watchdog_fd = watchdog_fd
         self._was_killed = False
         self.pid = process.pid
+        self.ignores_sigterm_until = -math.inf  # Trio time; see step_down.py
 
     def send_watchdog_heartbeat(self, *, is_leader: bool) -> None:
         """Send a heartbeat.
@@ -85,10 +87,11 @@ class OpenBaoProcess:
 
     async def stop(self) -> None:
         """Stop the process, gracefully if possible. The watchdog exits when its pipe closes."""
-        with trio.move_on_after(_STOP_TIMEOUT_SECONDS, shield=True):
-            self._process.terminate()
-            await self._process.wait()
-            return
+        if trio.current_time() >= self.ignores_sigterm_until:
+            with trio.move_on_after(_STOP_TIMEOUT_SECONDS, shield=True):
+                self._process.terminate()
+                await self._process.wait()
+                return
         await self.kill()
 
     async def kill(self) -> None:

@@ -32,9 +32,11 @@ from acme_manager.storage.embedded.node import (
 )
 from acme_manager.storage.embedded.program import DISK_FULL, BaoLog, require_compatible_openbao_version
 from acme_manager.storage.embedded.snapshots import run_scheduled_snapshots
+from acme_manager.storage.embedded.step_down import kill_if_stuck_after_step_down
 from acme_manager.storage.embedded.timeouts import (
     DISK_PROBE_INTERVAL_SECONDS,
     DISK_PROBE_TIMEOUT_SECONDS,
+    REQUEST_TIMEOUT_SECONDS,
     UNRESPONSIVE_TIMEOUT_SECONDS,
 )
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
@@ -209,6 +211,7 @@ class OpenBaoSupervisor:
             loops = (
                 partial(self._monitor_openbao, bao),
                 partial(self._send_heartbeats, bao),
+                partial(kill_if_stuck_after_step_down, node, bao),
                 partial(run_scheduled_snapshots, node, bao, self._metrics),
             )
             async with run_in_background(*loops) as nursery:
@@ -257,8 +260,9 @@ class OpenBaoSupervisor:
 
     async def _monitor_openbao(self, bao: RunningBao) -> None:
         """Check OpenBao's health, log and disk space periodically, and kill OpenBao if it stops responding."""
-        last_response_at = trio.current_time()
-        while trio.current_time() < last_response_at + UNRESPONSIVE_TIMEOUT_SECONDS:
+        silent_seconds = 0.0
+        while silent_seconds < UNRESPONSIVE_TIMEOUT_SECONDS:
+            started_at = trio.current_time()
             is_responding = True
             local_problem = ""
             try:
@@ -273,10 +277,13 @@ class OpenBaoSupervisor:
                 local_problem = format_error_with_filename(error)
             self._metrics.up.labels(self._path).set(is_responding)
             if is_responding or local_problem:
-                last_response_at = trio.current_time()
+                silent_seconds = 0.0
                 self._node.problems[PROGRAM_COMPONENT] = (
                     f"can't monitor OpenBao: {local_problem}" if local_problem else None
                 )
+            else:  # time beyond the request's timeout is a stall of this process, and says nothing about OpenBao
+                silent_seconds += min(trio.current_time() - started_at, REQUEST_TIMEOUT_SECONDS)
+                silent_seconds += _HEALTH_CHECK_INTERVAL_SECONDS
             await trio.sleep(_HEALTH_CHECK_INTERVAL_SECONDS)
         _log.error(
             "embedded storage (OpenBao) does not respond; killing and restarting it. If this recurs, check this "

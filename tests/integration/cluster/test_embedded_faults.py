@@ -25,7 +25,7 @@ async def test_writes_continue_when_active_node_fails(tmp_path: Path) -> None:
         await cluster.until_whole()
         await until_written(cluster.nodes[0])
         for fault in (kill_openbao, freeze_openbao, lose_everything):
-            node, traffic = await active(cluster), Traffic(cluster.nodes)
+            node, traffic = await cluster.wait_for_active_node(), Traffic(cluster.nodes)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(traffic.run)
                 await trio.sleep(2)
@@ -38,11 +38,6 @@ async def test_writes_continue_when_active_node_fails(tmp_path: Path) -> None:
             for member in cluster.nodes:
                 await until_written(member)
                 assert traffic.made <= await tokens_shown_by(member)
-
-
-async def active(cluster: Embedded) -> Node:
-    servers = await cluster.servers(cluster.nodes[0])
-    return next(node for node in cluster.nodes if servers[node.program.place.address].status == "leader")
 
 
 async def kill_openbao(cluster: Embedded, node: Node) -> None:

@@ -75,6 +75,16 @@ async def test_fence_request_is_retried_as_soon_as_vault_responds(autojump_clock
     assert [round(at - began, 3) for at in vault.request_times] == [0, 0.5, 0.7]
 
 
+async def test_embedded_storage_holds_a_request_through_an_election(autojump_clock: MockClock) -> None:
+    config = VaultConfig.for_embedded_storage(None, "r", "s")
+    vault = SealedVault(CONFIG, io_timeout=5, max_connections=1)
+    metrics = StorageMetrics(CollectorRegistry())
+    storage = VaultStorage(config, vault, VaultLoginManager(config, vault, metrics, VaultCredentialCache()), metrics)
+    with pytest.raises(StorageUnavailable):
+        await storage.get(FENCE)
+    assert vault.request_times[-1] - vault.request_times[0] == pytest.approx(15)
+
+
 @pytest.fixture
 def vault() -> FakeVault:
     return FakeVault(CONFIG, io_timeout=5, max_connections=1)

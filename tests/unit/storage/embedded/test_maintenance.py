@@ -47,3 +47,11 @@ async def test_voters_are_recorded_after_each_change_or_failure(loop):
     for letters in ("LNN", "LNN", "LNN", "LVV"):
         await loop._record_voters(build_servers(letters))
     assert [call.args[1] for call in update.call_args_list] == ["0", "0", "0,1,2"]
+
+
+def test_every_storage_election_is_logged_once(loop, monkeypatch):
+    log = MagicMock()
+    monkeypatch.setattr(maintenance, "_log", log)
+    for leader in ("1", "1", None, None, "1", "2", "2"):
+        loop._log_leader_change(RaftState(leader=leader) if leader else None)
+    assert [call.kwargs.get("leader") for call in log.info.call_args_list] == [None, "1", "2"]
