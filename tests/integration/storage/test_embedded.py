@@ -28,6 +28,7 @@ from acme_manager.storage.embedded.decisions import PeerDataState
 from acme_manager.storage.embedded.folder import open_storage_folder
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import AppRole, StorageKeys, StorageNode, StorageNodeAddress, StoragePeerClient
+from acme_manager.storage.embedded.step_down import step_down
 from acme_manager.storage.embedded.supervisor import open_embedded_storage
 from acme_manager.storage.errors import VaultNoResponseError, is_transient_error
 from acme_manager.storage.transport import VaultTransport
@@ -48,6 +49,25 @@ async def test_embedded_storage_needs_only_a_folder_and_a_secret(tmp_path: Path)
             assert (await beside.get(KEY)).value == {"a": "b"}
         os.kill(find_openbao_pid(), signal.SIGKILL)
         assert await storage.put(KEY, {"a": "c"}, expected=1) == 2
+
+
+async def test_write_succeeds_although_no_member_takes_over_after_a_step_down(tmp_path: Path) -> None:
+    config = build_config(tmp_path, StorageSecret(bytes(32)), free_port())
+    async with (
+        run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor,
+        open_test_storage(config) as storage,
+        supervisor._node.make_admin_client(supervisor._node.keys) as admin_client,
+    ):
+
+        async def is_standby() -> bool:
+            return (await admin_client.fetch_health()).standby
+
+        await storage.put(KEY, {"a": "b"}, expected=0)
+        sleeping_pid = find_openbao_pid()
+        await step_down(supervisor._node, admin_client)
+        await eventually(is_standby)
+        assert await storage.put(KEY, {"a": "c"}, expected=1) == 2
+        assert find_openbao_pid() != sleeping_pid
 
 
 def everything_in(folder: Path) -> bytes:
