@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import math
 import re
 import time
 from collections.abc import Iterator, Mapping
@@ -26,9 +27,9 @@ ORDER_TIMEOUT_SECONDS = 900.0  # for requests that wait for a CA, and for DNS re
 _PAGE_SIZE = 500
 _MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 _CHUNK_BYTES = 256 * 1024
-_MAX_ATTEMPTS = 4
+_RETRY_TIMEOUT_SECONDS = 15.0  # from the first refusal, before which the server may have held the request
 _MAX_RETRY_DELAY_SECONDS = 5
-# Such requests are safe to repeat.
+# Such requests are safe to repeat even without `nothing_changed`, which reads and older servers don't report.
 _UNPROCESSED_PROBLEM_TYPES = frozenset({"not-leader", "no-quorum", "ring-not-ready", "busy", "state-not-current"})
 
 
@@ -132,7 +133,7 @@ class ApiClient:
         timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS,
         is_repeatable: bool = False,
     ) -> Response:
-        """Send a request, and repeat it a few times while the cluster reports that it was not processed.
+        """Send a request, and repeat it for a limited time while the cluster reports that it was not processed.
 
         `query` leaves out None, False and empty values, and repeats a parameter for each item of a list or tuple.
         If a kept-alive connection is lost, only a GET request or a request with `is_repeatable` is sent again.
@@ -141,7 +142,8 @@ class ApiClient:
         content = None if body is None else json.dumps(body).encode()
         all_headers = {**self._build_headers(has_body=content is not None), **(headers or {})}
         timeout = self._timeout_seconds or timeout_seconds
-        attempt = 1
+        retry_until = math.inf
+        may_have_had_effect = False  # an earlier attempt
         while True:
             connection = self._get_connection()
             is_reused = connection.has_responded
@@ -150,18 +152,22 @@ class ApiClient:
                     response = _read_response(opened)
             except ConnectionLost:
                 if is_reused and (is_repeatable or method == "GET"):
+                    may_have_had_effect = True
                     continue  # on a new connection, so only once
                 raise
             if response.status < 300:
                 return response
-            error = _build_response_error(response, connection.url)
+            error = _build_response_error(response, connection.url, may_have_had_effect=may_have_had_effect)
             if not isinstance(error, ApiError):
                 raise error
-            if error.problem_type not in _UNPROCESSED_PROBLEM_TYPES or attempt == _MAX_ATTEMPTS:
+            if not error.nothing_changed and error.problem_type not in _UNPROCESSED_PROBLEM_TYPES:
+                raise error
+            may_have_had_effect = not error.nothing_changed
+            retry_until = min(retry_until, time.monotonic() + min(timeout, _RETRY_TIMEOUT_SECONDS))
+            if time.monotonic() >= retry_until:
                 raise error
             time.sleep(min(error.retry_after_seconds or 1, _MAX_RETRY_DELAY_SECONDS))
             self._prefer_other_nodes(connection.url)
-            attempt += 1
 
     def stream(self, path: str, query: Query | None = None) -> Iterator[bytes]:
         """Yield a file of any size in chunks. Raises NoAccess if the file is incomplete."""
@@ -277,7 +283,7 @@ def _read_chunks(response: http.client.HTTPResponse) -> Iterator[bytes]:
         raise http.client.IncompleteRead(b"", response.length)
 
 
-def _build_response_error(response: Response, server_url: str) -> CliError:
+def _build_response_error(response: Response, server_url: str, *, may_have_had_effect: bool = False) -> CliError:
     if response.status < 400:
         return NoAccess(
             f"{server_url} redirects to {response.headers.get('location', 'another address')}",
@@ -292,6 +298,8 @@ def _build_response_error(response: Response, server_url: str) -> CliError:
             f"{server_url} responded with HTTP status {response.status}, but not as ACME Manager does",
             "Check the URL, and any reverse proxy in front of the server.",
         )
+    if may_have_had_effect:  # the server knows only the last attempt
+        problem.pop("nothing_changed", None)
     retry_after = response.headers.get("retry-after", "")
     return ApiError(response.status, problem, server_url=server_url, retry_after=retry_after)
 

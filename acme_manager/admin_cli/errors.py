@@ -82,12 +82,14 @@ class ApiError(CliError):
     """The server responded with an error.
 
     `problem` is the problem document (RFC 9457), and `problem_type` the last part of its `type`, such as `outdated`.
+    `nothing_changed` is True if the server guarantees that the request had no effect.
     """
 
     def __init__(self, status: int, problem: Mapping[str, Any], *, server_url: str, retry_after: str = "") -> None:
         self.status = status
         self.problem = problem
         self.problem_type = str(problem.get("type", "")).rpartition("/")[2]
+        self.nothing_changed = problem.get("nothing_changed") is True
         self.retry_after_seconds = int(retry_after) if retry_after.isdecimal() else None
         exit_code = ExitCode.NO_ACCESS if status == 401 else ExitCode.FAILED
         if problem.get("pending_approvals"):
@@ -113,6 +115,8 @@ class ApiError(CliError):
         # The API keeps this sentence for the clients of the Go version.
         if self.status == 401 and re.fullmatch("token id '.*' not found", self._format_message()):
             lines.append("The API token was revoked, or belongs to another server.")
+        if self.nothing_changed:
+            lines.append("This request changed nothing, and is safe to repeat.")
         if self.problem_type in _ADVICE_BY_PROBLEM_TYPE:
             lines.append(_ADVICE_BY_PROBLEM_TYPE[self.problem_type])
         elif self.problem.get("remedy") and self.status >= 500:

@@ -77,7 +77,9 @@ class RecordingApi:
         else:
             operation.status = response.status_code
             if not response.is_success:
-                operation.problem = _get_problem(response)
+                document = _parse_problem(response)
+                operation.problem = str(document.get("type", "")).rpartition("/")[2]
+                operation.nothing_changed = document.get("nothing_changed", False)
             elif on_success is not None:
                 on_success(operation, response.json())
             # The response to an approval request does not say whether the request existed already.
@@ -116,7 +118,7 @@ class RecordingApi:
             raise NoResponse(type(error).__name__) from error
 
 
-def _get_problem(response: httpx.Response) -> str:
+def _parse_problem(response: httpx.Response) -> Mapping[str, Any]:
     if "json" not in response.headers.get("Content-Type", ""):
-        return ""
-    return str(response.json().get("type", "")).rpartition("/")[2]
+        return {}
+    return dict(response.json())

@@ -5,9 +5,10 @@
 3. A credential never gets 401 once its creation is acknowledged. A node that is cut off from a working cluster reports
    that it is not ready after `MAX_READY_WHILE_ISOLATED_SECONDS`.
 4. No acknowledged change is undone: in the end, all nodes show the same state, which follows from the changes.
+5. A change that is answered with `nothing_changed` never takes effect.
 
-A 503 or a missing response never violates a guarantee. A change that was undone may also be reported under the first
-three guarantees, because each later request that notices the loss is a violation too.
+No other 503, and no missing response, violates a guarantee. A change that was undone may also be reported under the
+first three guarantees, because each later request that notices the loss is a violation too.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ class Guarantee(enum.StrEnum):
     NEW_CREDENTIALS = "a valid credential never gets 401"
     READINESS = "a node that is cut off is not ready"
     DURABILITY = "no acknowledged change is undone"
+    NOTHING_CHANGED = "a request that reports no change has no effect"
 
 
 @attrs.frozen
@@ -55,11 +57,23 @@ def check(history: History) -> list[Violation]:
         operations_by_record[operation.record].append(operation)
     violations = list(_check_readiness(history))
     for record, operations in operations_by_record.items():
-        violations.extend(_check_record(record, operations, history))
+        record_violations = list(_check_record(record, operations, history))
+        if record_violations and _is_explained_by_denied_effect(record, operations, history):
+            record_violations = [attrs.evolve(record_violations[0], guarantee=Guarantee.NOTHING_CHANGED)]
+        violations.extend(record_violations)
     first_violations: dict[tuple[Guarantee, str], Violation] = {}
     for violation in violations:
         first_violations.setdefault((violation.guarantee, violation.subject), violation)
     return list(first_violations.values())
+
+
+def _is_explained_by_denied_effect(record: str, operations: Sequence[Operation], history: History) -> bool:
+    """Return True if the record's history is correct once the responses with `nothing_changed` count as lost."""
+    doubted = [
+        attrs.evolve(operation, status=None, nothing_changed=False) if operation.nothing_changed else operation
+        for operation in operations
+    ]
+    return not any(_check_record(record, doubted, history))
 
 
 def _check_record(record: str, operations: Sequence[Operation], history: History) -> Iterator[Violation]:
@@ -124,6 +138,7 @@ def _format_operation(operation: Operation) -> str:
         _format_fields(operation.arguments) if operation.arguments else "",
         f"on {operation.node}: {operation.status or 'no response'}",
         operation.problem,
+        "(nothing changed)" if operation.nothing_changed else "",
         _format_fields(operation.shown) if operation.shown else "",
     ]
     return " ".join(filter(None, parts))

@@ -65,6 +65,7 @@ class Operation:
     end: float = math.inf
     status: int | None = None  # None: no response
     problem: str = ""  # the last segment of the problem type, or the reason why there was no response
+    nothing_changed: bool = False  # the error response guarantees that the request had no effect
     shown: Fields = attrs.field(factory=dict)  # the record's fields according to the response
 
     @property
@@ -74,7 +75,7 @@ class Operation:
             return Outcome.REFUSED if self.problem == NOT_CONNECTED else Outcome.UNKNOWN
         if self.status < 300:
             return Outcome.ACKNOWLEDGED
-        if self.status < 500 or self.problem in _PROBLEMS_WITHOUT_EFFECT:
+        if self.status < 500 or self.nothing_changed or self.problem in _PROBLEMS_WITHOUT_EFFECT:
             return Outcome.REFUSED
         return Outcome.UNKNOWN
 

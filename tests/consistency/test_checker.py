@@ -241,3 +241,11 @@ def test_report_shows_the_first_wrong_response_and_the_changes_before_it():
 def test_workload_and_checker_import_nothing_from_the_product():
     program = "import sys, tests.consistency.workload; sys.exit('acme_manager' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[2], check=True, timeout=120)
+
+
+@pytest.mark.parametrize("problem", ["storage-unavailable", "not-leader"])
+def test_change_that_reports_no_effect_must_have_none(problem):
+    refused = operation(20, Action.REVOKE_TOKEN, status=503, problem=problem, nothing_changed=True)
+    assert violated(CREATE, refused, final=[TOKEN]) == []
+    assert violated(CREATE, refused, final=[None]) == [Guarantee.NOTHING_CHANGED]
+    assert violated(CREATE, refused, use(21, Action.WRITE, status=401)) == [Guarantee.NOTHING_CHANGED]

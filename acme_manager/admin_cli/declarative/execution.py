@@ -210,7 +210,9 @@ def _undo_deletion(client: ApiClient, deletion: Change) -> Outcome:
 
 def _describe_failure(change: Change, error: CliError) -> str:
     advice = error.advice
-    is_outcome_unknown = isinstance(error, NoAccess) or (isinstance(error, ApiError) and error.status >= 500)
+    is_outcome_unknown = isinstance(error, NoAccess) or (
+        isinstance(error, ApiError) and error.status >= 500 and not error.nothing_changed
+    )
     if change.creates_secret and is_outcome_unknown:
         advice = (
             "If 'acme-manager diff' no longer lists this token, its secret was lost with the response. Get another "

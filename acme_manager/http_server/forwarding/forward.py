@@ -145,7 +145,18 @@ class LeaderForwarder:
         WrongStorage if this node can't show the result; NodeBusy if too many requests are held; OutcomeUnknown if the
         leader received the request but did not respond; StateNotCurrent if the request is older than a pause of this
         process, and so could undo later changes; and trio.TooSlowError if the caller's deadline passes.
+        If no attempt at the request can have had an effect, the error is also the request's `error_without_effect`.
         """
+        try:
+            return await self._hold_and_run(request, handler, is_ready_leader)
+        except (Unavailable, trio.TooSlowError) as error:
+            if not request.attempts_with_possible_effect:
+                request.error_without_effect = error
+            raise
+
+    async def _hold_and_run(
+        self, request: ApiRequest, handler: Callable[[], Awaitable[Response]], is_ready_leader: Callable[[], bool]
+    ) -> Response:
         storage_error = self._cluster.storage.error
         if storage_error is not None:
             raise storage_error
@@ -161,17 +172,20 @@ class LeaderForwarder:
                 raise StateNotCurrent(_PAUSED_MESSAGE)
             if can_run_here:
                 request.is_served_as_leader = True
+                request.attempts_with_possible_effect += 1
                 return await self._run_locally(handler, started_at + caller_timeout)
             if HOP_HEADER in request.headers:
                 return self._refuse_second_hop(request)
+            request.attempts_with_possible_effect += 1
             try:
                 response = await self._forward_to_leader(
                     request, started_at + min(caller_timeout, self._get_timeouts().response)
                 )
-            except WrongStorage:  # persists until an administrator fixes it
-                raise
             except _ERRORS_WITHOUT_EFFECT as error:  # the next leader can take the request
+                request.attempts_with_possible_effect -= 1
                 request.forwarded_to = ""
+                if isinstance(error, WrongStorage):  # persists until an administrator fixes it
+                    raise
                 retry_until = self._extend_retry_deadline(retry_until, error)
                 if trio.current_time() >= min(retry_until, hold_until):
                     _log.warning(
@@ -281,6 +295,7 @@ class LeaderForwarder:
             "seconds",
             self._cluster.get_leader_name(),
         )
+        request.error_without_effect = error
         response = build_problem_response(error, request)
         response.headers[HOP_HEADER] = HOP_REFUSED
         return response
@@ -554,6 +569,7 @@ async def serve_on_leader_or_locally(
     with trio.move_on_after(timeout_seconds), suppress(Unavailable):
         return await serve_on_leader(handler)
     current_request().forwarded_to = ""
+    current_request().error_without_effect = None
     return await handler()
 
 

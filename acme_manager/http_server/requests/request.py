@@ -87,6 +87,8 @@ class ApiRequest(TrioRequest):
     long_poll_seconds: float = 0.0  # excluded from the response time
     is_event_stream: bool = False
     forwarded_to: str = ""  # the node that the request was forwarded to
+    attempts_with_possible_effect: int = 0  # runs as the leader, and forwardings that a leader may have accepted
+    error_without_effect: BaseException | None = None  # why no leader has run the request, if that is certain
     slot_owner: str = (
         ""  # the owner whose concurrency limit the request counts against (http_server/listener/capacity.py)
     )

@@ -45,6 +45,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `changes`: the fields that another request has changed in the meantime.
     - `issuer_problem`: the CA's own error response.
     - `pending_approvals`: the IDs of the approval requests that must be approved first.
+    - `nothing_changed`: true if no leader has run the request, so it is safe to repeat. Otherwise missing.
     - `error`, `err`, `owner`, `issuer`, `domain`, `name`: kept for older clients.
     """
 
@@ -64,6 +65,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[dict[str, str], ...] = ()
     issuer_problem: dict[str, Any] = {}
     pending_approvals: tuple[str, ...] = ()
+    nothing_changed: bool = False
 
 
 def build_problem_response(error: BaseException, request: ApiRequest) -> Response:
@@ -133,6 +135,8 @@ def _build_legacy_error_fields(request: ApiRequest, detail: str) -> dict[str, st
 
 
 def _build_error_specific_fields(error: BaseException, request: ApiRequest) -> dict[str, Any]:
+    if error is request.error_without_effect:
+        return {"nothing_changed": True}
     if isinstance(error, errors.InvalidRequest):
         return {
             "complaints": list(

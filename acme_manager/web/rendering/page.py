@@ -200,6 +200,8 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
         detail = ""
     if isinstance(error, RateLimited):  # programs rely on the seconds in the API's message
         detail = re.sub(r"retry after \d+s$", f"try again in {format_approximate_duration(error.retry_after)}", detail)
+    if error is current_request().error_without_effect and "Nothing was changed" not in detail:
+        remedy = f"Nothing was changed. {remedy}"
     return {
         "title": title,
         "detail": detail,

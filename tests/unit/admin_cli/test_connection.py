@@ -11,6 +11,7 @@ import sys
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -228,6 +229,24 @@ async def test_only_unprocessed_requests_are_repeated(monkeypatch, problem_type,
     async with open_scripted_server(failure, build_response(202, {"certificates": 1})) as (environ, requests):
         result = await run_cli("alert", "retry", "1", environ=environ)
     assert (len(requests), result.exit_code) == (request_count, 0 if request_count == 2 else 1)
+
+
+@pytest.mark.parametrize(
+    ("first_problem", "request_count", "is_claimed"),
+    [
+        ({"type": "/problems/storage-unavailable", "nothing_changed": True}, 4, True),
+        ({"type": "/problems/storage-unavailable"}, 1, False),
+        ({"type": "/problems/not-leader"}, 4, False),
+    ],
+)
+async def test_no_effect_is_claimed_only_if_no_attempt_had_any(monkeypatch, first_problem, request_count, is_claimed):
+    delays = []
+    monkeypatch.setattr(client, "time", SimpleNamespace(sleep=delays.append, monotonic=lambda: sum(delays)))
+    problems = [first_problem, *[{"type": "/problems/no-quorum", "nothing_changed": True}] * 5]
+    responses = [build_response(503, problem, Retry_After="5") for problem in problems]
+    async with open_scripted_server(*responses) as (environ, requests):
+        result = await run_cli("alert", "retry", "1", environ=environ)
+    assert (result.exit_code, len(requests), "changed nothing" in result.stderr) == (1, request_count, is_claimed)
 
 
 @pytest.mark.parametrize(

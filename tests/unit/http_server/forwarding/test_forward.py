@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, MagicMock
 
 import attrs
 import httpx
@@ -376,6 +377,7 @@ async def test_unreachable_leader_returns_503_after_timeout(url: str | None) -> 
         response = await client.post("/api/v1/certificate", json=BODY)
         assert (response.status_code, response.json()["type"]) == (503, "/problems/not-leader")
         assert int(response.headers["Retry-After"]) >= 1
+        assert response.json()["nothing_changed"] is True
         assert QUICK <= time.monotonic() - began < SOON
         assert ("no node leads" if url is None else "node-b") in response.json()["detail"]
 
@@ -447,6 +449,7 @@ async def test_leader_disconnect_after_request_reports_unknown_outcome() -> None
             response = await client.post("/api/v1/certificate", json=BODY)
         assert (response.status_code, response.json()["type"]) == (503, "/problems/outcome-unknown")
         assert "send the request again" in response.json()["detail"]
+        assert "nothing_changed" not in response.json()
         assert request_count == 1
         nursery.cancel_scope.cancel()
 
@@ -685,6 +688,20 @@ async def test_write_is_held_while_an_outage_is_short(error: Any) -> None:
                 nursery.start_soon(partial(end_outage, elected=elected))
                 response = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
             assert response.status_code == status
+            assert response.json().get("nothing_changed", False) == (not elected)
+
+
+@pytest.mark.parametrize("error", [NotLeader("the term has ended"), StorageUnavailable("sealed")])
+async def test_request_that_a_leader_has_run_is_never_reported_as_without_effect(error: Exception) -> None:
+    cluster = Follower(write_error=NoQuorum("no quorum"))
+    request = MagicMock(headers={}, received_at=0, attempts_with_possible_effect=0, error_without_effect=None)
+    request.read_body_bytes = AsyncMock()
+    async with open_server(replaced={"cluster": cluster}, waits=IMPATIENT) as server:
+        for is_leading in (True, False):  # the ACME server repeats requests like this
+            cluster.leading = is_leading
+            with pytest.raises(type(error) if is_leading else NoQuorum):
+                await get_forwarder(server).run_on_leader(request, AsyncMock(side_effect=error), lambda: True)
+            assert request.error_without_effect is None
 
 
 async def test_held_writes_are_limited_in_time_and_number(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -182,6 +182,7 @@ async def test_form_keeps_input_when_there_is_no_leader() -> None:
         page = await send(admin, **typed)
         assert page.status == 503
         assert "no node leads yet" in page.said
+        assert "Nothing was changed" in page.said
         assert page.headers["Retry-After"] == "1"
         assert {name: page.form(FORM).values[name] for name in typed} == typed
 
