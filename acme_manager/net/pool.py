@@ -2,7 +2,8 @@
 
 The connections speak HTTP/1.1, with h11, over Trio's TLS streams. httpx's own transport is used only with a proxy,
 because it takes much more CPU time: it sends the head and the body of a request as separate TLS records, each with its
-own system call, and scans its whole pool before and after each request.
+own system call, and scans its whole pool before and after each request. With that transport, the server took about
+1.25 times as much CPU time per certificate (httpx 0.28, Pebble and OpenBao, eight orders at once).
 """
 
 from __future__ import annotations
