@@ -120,6 +120,8 @@ ACME_SERVER_KEY = RecordKind("acme-server/key", OnRestore.REVERT)
 API_KEYS = RecordKind("api-keys", OnRestore.REVERT)  # the known API key holders, to detect changes
 # An approval request, with the decisions of the teams:
 APPROVAL = RecordKind("approvals/{owner}/{id}", OnRestore.KEEP)
+# What access reviews need from a range of audit segments:
+AUDIT_ACCESS_INDEX = RecordKind("audit-access-index/{segments}", OnRestore.REVERT)
 AUDIT_HEAD = RecordKind("audit/head", OnRestore.OMIT)  # the list of segments, which a backup might not match
 # Entries that the leader has yet to add to the audit log:
 AUDIT_INBOX = RecordKind("audit-inbox/{id}", OnRestore.REVERT)

@@ -28,6 +28,7 @@ _BENCHES = {
     "plugins": "a DNS record with each family of providers",
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
+    "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
     "endpoints": "orders and pages while 5,000 endpoints are checked, half of them hanging",
     "connections": "memory, idle CPU time and a restart of three nodes with 10,000 connected agents",
@@ -43,7 +44,18 @@ _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 # These can measure another commit too.
-_COMPARING_BENCHES = ("issue", "start", "agent", "agents", "connections", "busy", "stalls", "crashes", "planned-stops")
+_COMPARING_BENCHES = (
+    "access-review",
+    "issue",
+    "start",
+    "agent",
+    "agents",
+    "connections",
+    "busy",
+    "stalls",
+    "crashes",
+    "planned-stops",
+)
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
@@ -77,6 +89,8 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")
     parser.add_argument("--followers", type=_count, help="agents: also measure this many long polls on one node")
     parser.add_argument("--connections", type=_count, default=10_000, help="connections: how many agents")
+    parser.add_argument("--entries", type=_count, default=100_500, help="access-review: audit entries (100500)")
+    parser.add_argument("--segment-entries", type=_count, default=10, help="access-review: entries per segment (10)")
     parser.add_argument("--peers", type=int, default=24, help="issue: certificates for lego and certbot")
     parser.add_argument("--in-flight", type=int, default=8, help="issue: orders at once")
     parser.add_argument("--only", action="append", choices=_CONTENDERS, help="issue: only these; may be repeated")

@@ -14,6 +14,7 @@ import structlog
 import trio
 
 from tests.bench import machine
+from tests.bench.access_review import bench_access_review
 from tests.bench.acme_server import bench_acme_server
 from tests.bench.admin_cli import bench_cli
 from tests.bench.agent import bench_agent
@@ -89,6 +90,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "fleet": partial(bench_fleet, given.certificates or 1000, rounds),
         "agent": partial(bench_agent, rounds, given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers, sources),
+        "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
         "endpoints": partial(bench_endpoints, 5000, max(given.seconds, 30)),
         "connections": partial(bench_connections, given.connections, sources),

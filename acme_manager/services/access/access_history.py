@@ -3,35 +3,27 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
+from operator import attrgetter
 
 import attrs
 import trio
 
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION, RESTORE_ACTION
-from acme_manager.domain.audit.entries import (
-    AuditGap,
-    AuditRecord,
-    format_actor_name,
-    parse_gap_entry,
-    with_typed_fields,
-)
-from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.domain.audit.access_events import REQUEST_ACTIONS, SETTING_DELETIONS, SETTING_KINDS, AccessEvent
+from acme_manager.domain.audit.actions import RESTORE_ACTION
+from acme_manager.domain.audit.entries import AuditGap
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.errors import Unavailable
+from acme_manager.services.audit.access_index import AccessEventScan
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.util.concurrency import PeriodicYielder
 
 _SEARCH_TIMEOUT_SECONDS = 10.0
-_PAGE_ENTRIES = 1000
+_BATCH_EVENTS = 500
 _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
-_SETTING_KINDS = {
-    "receiver": "Notification receiver",
-    "issuer": "Issuer",
-    "dns_credentials": "DNS credentials",
-    "team": "Team",
-}
-_ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
-_DOWNLOAD_ACTIONS = frozenset({"key.download", KEY_READ_ACTION})
 
 
 @attrs.frozen(kw_only=True)
@@ -68,106 +60,98 @@ class AccessHistory:
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
     _deleted_settings: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _keys_after_transfers: dict[str, set[str]] = attrs.field(factory=dict, init=False)
-    _later_owners_by_uid: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
+    _transfers_by_uid: defaultdict[str, list[AccessEvent]] = attrs.field(factory=lambda: defaultdict(list), init=False)
     _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
-    _downloads_of_person: set[KeyDownload] = attrs.field(factory=set, init=False)
-    _downloads_by_token: dict[str, set[KeyDownload]] = attrs.field(factory=dict, init=False)
+    _downloads_of_person: list[AccessEvent] = attrs.field(factory=list, init=False)
+    _downloads_by_token: defaultdict[str, list[AccessEvent]] = attrs.field(
+        factory=lambda: defaultdict(list), init=False
+    )
 
-    def add_entry(self, entry: AuditRecord) -> None:
-        """Take note of the next older entry. A request that has failed on the server may still have had its effect."""
-        if 400 <= entry.status < 500:
-            return
-        entry = with_typed_fields(entry)
-        if entry.action == GAP_ACTION:
-            self.gaps.append(parse_gap_entry(entry))
-        if entry.moved_to:
-            self._add_transfer(entry)
-        if entry.action.startswith("token.") and entry.owner:
-            self.owner_by_token.setdefault(entry.object, entry.owner)
-        if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
-            current_keys = self._keys_after_transfers.get(entry.object, {entry.object})
-            self._requested_by_token[entry.actor.removeprefix("token ")].update(current_keys)
-        if _is_key_download(entry) and entry.actor.startswith("token "):
-            downloads = self._downloads_by_token.setdefault(entry.actor.removeprefix("token "), set())
-            downloads.add(self._parse_download(entry))
-        setting = _identify_setting(entry, "delete") or _identify_setting(entry, "remove")
-        if setting is not None and entry.status < 400:
-            self._deleted_settings.add(setting)
-        if self.person is not None and self.person.has_actor_name(format_actor_name(entry.actor, entry.purpose)):
-            self._add_entry_of_person(entry)
+    def add_event(self, event: AccessEvent) -> None:
+        """Take note of the next older event. A repetition of an event has no effect."""
+        if event.gap is not None and event.gap not in self.gaps:
+            self.gaps.append(event.gap)
+        if event.moved_to:
+            self._add_transfer(event)
+        if event.action.startswith("token.") and event.owner:
+            self.owner_by_token.setdefault(event.object, event.owner)
+        if event.token_id and event.action in REQUEST_ACTIONS:
+            current_keys = self._keys_after_transfers.get(event.object, {event.object})
+            self._requested_by_token[event.token_id].update(current_keys)
+        if event.token_id and event.is_key_download:
+            self._downloads_by_token[event.token_id].append(event)
+        if event.action in SETTING_DELETIONS and not event.has_failed:
+            self._deleted_settings.add((SETTING_DELETIONS[event.action], event.object))
+        if event.person and self.person is not None and self.person.has_actor_name(event.person):
+            self._add_event_of_person(event)
 
-    def _add_transfer(self, entry: AuditRecord) -> None:
-        old_key = entry.object
-        new_key = entry.moved_to
-        self._later_owners_by_uid[entry.object_uid].add(CertificateId.from_key(new_key).owner)
+    def _add_transfer(self, event: AccessEvent) -> None:
+        old_key = event.object
+        new_key = event.moved_to
+        self._transfers_by_uid[event.object_uid].append(event)
         current_keys = set(self._keys_after_transfers.get(new_key, {new_key}))
         for current_key in current_keys:
             self.former_keys[current_key].add(old_key)
-        if entry.action == RESTORE_ACTION:  # another certificate may keep the old key
+        if event.action == RESTORE_ACTION:  # another certificate may keep the old key
             current_keys |= self._keys_after_transfers.get(old_key, {old_key})
         self._keys_after_transfers[old_key] = current_keys
 
-    def _add_entry_of_person(self, entry: AuditRecord) -> None:
+    def _add_event_of_person(self, event: AccessEvent) -> None:
         self.has_person_acted = True
-        if entry.action == "login":
-            self.login_owners.add(entry.owner)
-        elif entry.action in _NEW_SECRET_ACTIONS:
-            self.obtained_token_ids.add(entry.object)
-        elif entry.action == "host.invite":
-            self.installable_certificates.add(entry.object)
-        elif entry.action in _ORDER_ACTIONS:
-            self.requested_by_person.add(entry.object)
-        elif entry.action == "certificate.import":
-            self.imported_by_person.add(entry.object)
-        if _is_key_download(entry):
-            self._downloads_of_person.add(self._parse_download(entry))
-        setting = _identify_setting(entry, "change")
-        if setting is not None and setting not in self._deleted_settings:
-            self.changed_settings.add(setting)
+        if event.action == "login":
+            self.login_owners.add(event.owner)
+        elif event.action in _NEW_SECRET_ACTIONS:
+            self.obtained_token_ids.add(event.object)
+        elif event.action == "host.invite":
+            self.installable_certificates.add(event.object)
+        elif event.action in REQUEST_ACTIONS:
+            self.requested_by_person.add(event.object)
+        elif event.action == "certificate.import":
+            self.imported_by_person.add(event.object)
+        if event.is_key_download:
+            self._downloads_of_person.append(event)
+        kind = SETTING_KINDS.get(event.action.removesuffix(".change"))
+        if kind is not None and (kind, event.object) not in self._deleted_settings:
+            self.changed_settings.add((kind, event.object))
 
-    def _parse_download(self, entry: AuditRecord) -> KeyDownload:
-        later_owners = self._later_owners_by_uid.get(entry.object_uid, ()) if entry.object_uid else ()
+    def _parse_download(self, event: AccessEvent) -> KeyDownload:
+        transfers = self._transfers_by_uid.get(event.object_uid, ()) if event.object_uid else ()
+        later_owners = {
+            CertificateId.from_key(transfer.moved_to).owner
+            for transfer in transfers
+            if (transfer.at, transfer.number) >= (event.at, event.number)
+        }
         return KeyDownload(
-            key_hash=entry.key_sha256,
-            certificate_key=entry.object,
-            uid=entry.object_uid,
-            fingerprint=entry.sha256,
-            owners=(entry.object.partition("/")[0], *later_owners),
+            key_hash=event.key_sha256,
+            certificate_key=event.object,
+            uid=event.object_uid,
+            fingerprint=event.sha256,
+            owners=(event.object.partition("/")[0], *later_owners),
         )
 
-    def list_downloads(self, token_ids: Iterable[str]) -> set[KeyDownload]:
+    def iter_downloads(self, token_ids: Iterable[str]) -> Iterator[KeyDownload]:
         """Return the downloads of the person and of these tokens, whatever the tokens may read today."""
-        return self._downloads_of_person.union(*(self._downloads_by_token.get(token_id, ()) for token_id in token_ids))
+        of_tokens = (self._downloads_by_token.get(token_id, ()) for token_id in token_ids)
+        return map(self._parse_download, chain(self._downloads_of_person, *of_tokens))
 
     def list_requested_by_tokens(self, token_ids: Iterable[str]) -> set[str]:
         """Return the keys of the certificates that these tokens have requested or edited."""
         return {key for token_id in token_ids for key in self._requested_by_token.get(token_id, ())}
 
 
-def _is_key_download(entry: AuditRecord) -> bool:
-    """Return True if a response has contained the key of a certificate that the entry names."""
-    return (entry.action in _DOWNLOAD_ACTIONS or entry.has_returned_key) and "/" in entry.object
-
-
-def _identify_setting(entry: AuditRecord, verb: str) -> tuple[str, str] | None:
-    """Return the kind and name of the stored setting to which an entry has applied `verb`, if any."""
-    kind = _SETTING_KINDS.get(entry.action.removesuffix(f".{verb}"))
-    return None if kind is None else (kind, entry.object)
-
-
 async def read_access_history(audit: AuditLog, person: Person | None = None) -> AccessHistory:
     """Search the audit log from its newest entry, for a limited time. A storage failure only ends the search early."""
-    history = AccessHistory(person=person)
-    cursor = ""
-    with trio.move_on_after(_SEARCH_TIMEOUT_SECONDS):
-        while True:
-            page = await audit.search(AuditSearchCriteria(), limit=_PAGE_ENTRIES, before=cursor)
-            for entry in page.entries:
-                history.add_entry(entry)
-            history.is_complete = page.complete
-            history.searched_back_to = page.back_to or history.searched_back_to
-            if page.complete or page.storage_error or page.cursor in {"", cursor}:
-                break
-            cursor = page.cursor
-            await trio.lowlevel.checkpoint()
+    scan = AccessEventScan()
+    with trio.move_on_after(_SEARCH_TIMEOUT_SECONDS), suppress(Unavailable):
+        await audit.scan_access_events(scan)
+    history = AccessHistory(person=person, is_complete=scan.is_complete, searched_back_to=scan.back_to)
+    yielder = PeriodicYielder()
+    for field in ("number", "at"):  # the time decides, because an entry can reach the log late
+        scan.events.sort(key=attrgetter(field))
+        await yielder.yield_if_due()
+    while scan.events:
+        for event in reversed(scan.events[-_BATCH_EVENTS:]):
+            history.add_event(event)
+        del scan.events[-_BATCH_EVENTS:]
+        await yielder.yield_if_due()
     return history

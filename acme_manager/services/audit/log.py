@@ -24,6 +24,7 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
+from acme_manager.domain.audit.access_events import extract_access_events
 from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION, TRANSFER_SOURCE_PREFIX
 from acme_manager.domain.audit.certificates import describe_departure
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
@@ -48,6 +49,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
+from acme_manager.services.audit.access_index import AccessEventScan, AccessIndex
 from acme_manager.services.audit.context import acting_for, get_current_change
 from acme_manager.services.audit.key_reads import KeyReadIndex
 from acme_manager.services.audit.outbox import (
@@ -64,7 +66,7 @@ from acme_manager.services.audit.write_ahead import WriteAheadRecord
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.backoff import Backoff
 from acme_manager.util.coalesced_call import CoalescedCall
-from acme_manager.util.concurrency import WakeupEvent, run_in_background
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, run_in_background
 
 _log = structlog.get_logger(__name__)
 
@@ -79,6 +81,7 @@ _STORE_TIMEOUT_SECONDS = 30.0  # for one run
 _SHUTDOWN_STORE_TIMEOUT_SECONDS = 3.0
 _MAX_SEGMENTS_PER_VERIFICATION = 10_000
 _FAR_FUTURE_MS = 2**62
+_MAX_SCANNED_INBOX_ENTRIES = 2000
 # Inbox entries to add at a time, and the leader's own entries that may be pending meanwhile.
 _INBOX_BATCH_ENTRIES = 500
 _MAX_PENDING_FOR_INBOX_READ = 200
@@ -133,6 +136,7 @@ class AuditLog:
         self._log_message = "test copy event" if deps.is_test_copy else "audit"  # log shippers forward "audit"
         self.subjects = subjects
         self._segments = AuditSegmentStore(deps.storage, deps.certificate_prefix)
+        self.access_index = AccessIndex(deps, self._segments)
         self._inbox = AuditInbox(deps.storage, deps.certificate_prefix)
         self._journal = AuditJournal(buffer_dir, node)
         self.outbox = AuditOutbox(self._inbox, open_outbox_journal(buffer_dir, node), metrics.failures)
@@ -310,11 +314,31 @@ class AuditLog:
         last_stored = self._last_stored_number if is_newest_known else None
         return await search_audit_log(recent, last_stored, self._segments, query, limit=limit, before=before)
 
+    async def scan_access_events(self, scan: AccessEventScan) -> None:
+        """Fill `scan` from the whole log, and from the entries that wait in storage. Raises Unavailable."""
+        recent = list(self._slots.values())
+        numbers = {entry.number for entry in recent}
+        newest = max((self._last_stored_number, *numbers))
+        async for entry in CooperativeIterator(recent):
+            scan.events += extract_access_events([entry])
+        # Entries move from these records to the chain, so the chain is read last.
+        batches = await self._inbox.read_oldest_batches(_MAX_SCANNED_INBOX_ENTRIES)
+        submitted = [entry for batch in batches for entry in batch.entries]
+        committed = await self.write_ahead.read_entries()
+        head = await self._segments.read_head()
+        waiting = extract_access_events(find_missing_entries([*submitted, *committed], recent))
+        for number, event in enumerate(waiting, max(newest, head.entry) + 1):
+            scan.events.append(msgspec.structs.replace(event, number=number))
+        numbers.update(entry.number for entry in committed)
+        has_unstored = all(number in numbers for number in range(head.entry + 1, newest + 1))
+        has_stored = await self.access_index.read_events(head, scan)
+        scan.is_complete = has_stored and has_unstored and len(submitted) < _MAX_SCANNED_INBOX_ENTRIES
+
     async def verify_hash_chain(
         self, first_segment: int = 1, max_segments: int = _MAX_SEGMENTS_PER_VERIFICATION
     ) -> AuditChainVerification:
         """Check that storage still holds what was written to it. Raises StorageUnavailable, StorageDenied."""
-        verification = await self._segments.verify_hash_chain(first_segment, max_segments)
+        verification = await self.access_index.verify_with_chain(first_segment, max_segments)
         serials = await self.write_ahead.read_unconfirmed_serials()
         return msgspec.structs.replace(verification, unconfirmed_revocations=serials)
 
@@ -328,6 +352,7 @@ class AuditLog:
             async with self._write_lock:
                 purged_count = await self._segments.purge_segments_before(cutoff)
             if purged_count:
+                self.access_index.request_update()
                 _log.info("old audit log entries removed", segments=purged_count)
 
     async def __call__(self, _term: int) -> None:
@@ -506,7 +531,10 @@ class AuditLog:
             return ()
         batches: Sequence[AuditInboxBatch] = ()
         with trio.move_on_after(_STORE_TIMEOUT_SECONDS):
-            batches = await self._inbox.read_oldest_batches(_INBOX_BATCH_ENTRIES)
+            try:
+                batches = await self._inbox.read_oldest_batches(_INBOX_BATCH_ENTRIES)
+            except Unavailable as error:  # the entries are safe in the inbox
+                _log.debug("can't read audit log entries from other nodes and commands, will retry", error=str(error))
         self._next_inbox_read_at = trio.current_time() + _POLL_INTERVAL_SECONDS
         if sum(len(batch.entries) for batch in batches) >= _INBOX_BATCH_ENTRIES:  # there are more
             self._next_inbox_read_at = trio.current_time()
@@ -530,7 +558,7 @@ class AuditLog:
         """Store entries as a segment; if that is too large for storage, the first half, down to a single one."""
         while True:
             try:
-                return await self._segments.append_segment(head, entries)
+                new_head, stored = await self._segments.append_segment(head, entries)
             except RecordTooLarge as error:
                 if len(entries) == 1:
                     raise
@@ -540,6 +568,9 @@ class AuditLog:
                     error=str(error),
                 )
                 entries = entries[: len(entries) // 2]
+            else:
+                self.access_index.note_appended(head, new_head, stored)
+                return new_head, stored
 
     async def _sync_with_stored_head(self, head: AuditChainHead) -> None:
         """Bring the map and the entry numbers into line with storage."""

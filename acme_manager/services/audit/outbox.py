@@ -27,7 +27,7 @@ from acme_manager.domain.audit.entries import AuditRecord, audit_entry_from_json
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.refs import Ref
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import AcmeManagerError, Unavailable
+from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.storage.vault import open_vault
@@ -146,7 +146,7 @@ class AuditInboxBatch(msgspec.Struct, frozen=True):
 class AuditInbox:
     """A folder in storage where commands and followers put audit entries for the leader.
 
-    `prefix` is the storage path of certificates. Methods raise the errors of Storage, unless they say otherwise.
+    `prefix` is the storage path of certificates. Methods raise the errors of Storage.
     """
 
     storage: Storage
@@ -163,17 +163,14 @@ class AuditInbox:
         await self.storage.put(key, record, expected=0)
 
     async def read_oldest_batches(self, max_entries: int) -> Sequence[AuditInboxBatch]:
-        """Return the oldest batches, until they contain at least `max_entries` entries. Never raises."""
+        """Return the oldest batches, until they contain at least `max_entries` entries."""
         batches: list[AuditInboxBatch] = []
-        try:
-            for key in sorted(await self.storage.list(keys.AUDIT_INBOX.build_path(self.prefix))):
-                record = (await self.storage.get(key)).value or {}
-                batches.append(AuditInboxBatch(key, parse_segment_entries(record), bool(record.get("again"))))
-                max_entries -= len(batches[-1].entries)
-                if max_entries <= 0:
-                    break
-        except Unavailable as error:  # they are safe where they are
-            _log.debug("can't read audit log entries from other nodes and commands, will retry", error=str(error))
+        for key in sorted(await self.storage.list(keys.AUDIT_INBOX.build_path(self.prefix))):
+            record = (await self.storage.get(key)).value or {}
+            batches.append(AuditInboxBatch(key, parse_segment_entries(record), bool(record.get("again"))))
+            max_entries -= len(batches[-1].entries)
+            if max_entries <= 0:
+                break
         return batches
 
     async def delete_batches(self, batches: Sequence[AuditInboxBatch]) -> None:

@@ -109,7 +109,7 @@ class AuditSegmentStore:
 
     async def read_segment_entries(self, number: int) -> Sequence[AuditRecord]:
         """Return the entries of one segment; none if it no longer exists."""
-        return parse_segment_entries(await self._read_segment_record(number))
+        return parse_segment_entries(await self.read_segment_record(number))
 
     async def read_last_entry_time(self, head: AuditChainHead) -> int:
         """Return the time of the newest segment's latest entry in Unix milliseconds; 0 if there is no entry."""
@@ -154,8 +154,16 @@ class AuditSegmentStore:
                 high = middle - 1
         return high
 
-    async def verify_hash_chain(self, first_segment: int, max_segments: int) -> AuditChainVerification:
-        """Check the hash chain from `first_segment` on, for at most `max_segments` segments."""
+    async def verify_hash_chain(
+        self,
+        first_segment: int,
+        max_segments: int,
+        on_segment: Callable[[int, Mapping[str, Any], Sequence[AuditRecord]], None],
+    ) -> AuditChainVerification:
+        """Check the hash chain from `first_segment` on, for at most `max_segments` segments.
+
+        `on_segment` receives the number, the record and the entries of each segment.
+        """
         # Without a consistent read, the newest segment could seem to be missing.
         await self._storage.get_consistent(keys.AUDIT_HEAD.build_path(self._prefix))
         head = await self.read_head()
@@ -163,16 +171,17 @@ class AuditSegmentStore:
         end = min(head.last, first_segment + max_segments - 1)
         check = AuditChainVerifier(head.before)
         if first_segment > head.first:
-            earlier = await self._read_segment_record(first_segment - 1)
+            earlier = await self.read_segment_record(first_segment - 1)
             check = AuditChainVerifier(None if earlier is None else hash_audit_segment(earlier))
         for start in range(first_segment, end + 1, _VERIFY_BATCH_SEGMENTS):
             numbers = range(start, min(start + _VERIFY_BATCH_SEGMENTS, end + 1))
             for number, record in zip(
                 numbers,
-                await map_concurrently(self._read_segment_record, numbers, max_concurrency=_MAX_CONCURRENT_REQUESTS),
+                await map_concurrently(self.read_segment_record, numbers, max_concurrency=_MAX_CONCURRENT_REQUESTS),
                 strict=True,
             ):
-                check.verify_segment(number, record)
+                entries = check.verify_segment(number, record)
+                on_segment(number, record or {}, entries)
         if end == head.last:
             check.verify_final_hash(head.digest)
         first = (await self.read_head()).first  # segments purged in the meantime are not missing
@@ -194,7 +203,7 @@ class AuditSegmentStore:
         chain_digest = head.before
         # The last segment stays, because the next segment is chained to it.
         while number < min(head.last, head.first + _MAX_PURGED_SEGMENTS):
-            record = await self._read_segment_record(number)
+            record = await self.read_segment_record(number)
             if any(entry.at >= cutoff_ms for entry in parse_segment_entries(record)):
                 break
             number += 1
@@ -209,7 +218,8 @@ class AuditSegmentStore:
         )
         return number - head.first
 
-    async def _read_segment_record(self, number: int) -> Mapping[str, Any] | None:
+    async def read_segment_record(self, number: int) -> Mapping[str, Any] | None:
+        """Return a segment as stored, or None if the segment does not exist."""
         return (await self._storage.get(self._segment_path(number))).value
 
     def _segment_path(self, number: int) -> str:
@@ -232,8 +242,8 @@ class AuditSegmentStore:
         numbers = sorted(int(name) for key in segment_paths if (name := key.rpartition("/")[2]).isdecimal())
         if not numbers:
             return AuditChainHead()
-        oldest = await self._read_segment_record(numbers[0])
-        newest = await self._read_segment_record(numbers[-1])
+        oldest = await self.read_segment_record(numbers[0])
+        newest = await self.read_segment_record(numbers[-1])
         return AuditChainHead(
             first=numbers[0],
             before=str((oldest or {}).get("before", "")),

@@ -24,5 +24,6 @@ def make_audit_log(deps: NodeDeps, acme_clients: AcmeClientQueries) -> AuditLog:
         audit.run_outbox_and_throttle,
         tasks.on_leader.make_periodic_loop(_PURGE_INTERVAL_SECONDS, "audit upkeep", purge_expired),
     )
+    tasks.on_leader.add_loops(audit.access_index.maintain)
     tasks.term_tasks.append(audit)
     return audit

@@ -58,11 +58,18 @@ class WriteAheadRecord:
 
     async def read_unconfirmed_serials(self) -> tuple[str, ...]:
         """On any node, return the serial numbers that a CA may have revoked without an entry. Raises Unavailable."""
-        try:
-            record = (await self._storage.get(self._path)).value or {}
-        except StorageDenied:  # the leader reports that error
-            return ()
+        record = await self._read_record()
         return tuple(entry.serial for entry in parse_segment_entries({"entries": record.get("revocations")}))
+
+    async def read_entries(self) -> Sequence[AuditRecord]:
+        """On any node, return the entries and intents that the hash chain may lack. Raises Unavailable."""
+        return parse_segment_entries(await self._read_record())
+
+    async def _read_record(self) -> Mapping[str, Any]:
+        try:
+            return (await self._storage.get(self._path)).value or {}
+        except StorageDenied:  # the leader reports that error
+            return {}
 
     async def save(self) -> None:
         """Write the record if it has changed. Calls must not overlap. Raises Unavailable."""

@@ -12,7 +12,7 @@ from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.access_history import AccessHistory, read_access_history
+from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
@@ -200,7 +200,7 @@ async def test_key_that_a_token_has_obtained_stays_listed_after_the_token_is_nar
         await administer(api, "PUT", "/token", settings | {"id": token["id"], "scope": ["create"], "keep_secret": True})
         assert await list_keys_of_ben(api) == ([stored.certificate.key], [])
         history = await read_access_history(api.services.audit)
-        assert all(download.key_hash for download in history.list_downloads([token["id"]]))
+        assert all(download.key_hash for download in history.iter_downloads([token["id"]]))
 
 
 async def test_refused_rename_names_the_own_certificate():
@@ -214,12 +214,10 @@ async def test_refused_rename_names_the_own_certificate():
 
 
 async def test_download_that_an_earlier_release_has_logged_is_found_by_id(monkeypatch):
-    add_entry = AccessHistory.add_entry
+    def as_old_entry(entry):
+        return attrs.evolve(entry, object_kind="", object_uid="", sha256="", key_sha256="")
 
-    def add_old_entry(history, entry):
-        add_entry(history, attrs.evolve(entry, object_kind="", object_uid="", sha256="", key_sha256=""))
-
-    monkeypatch.setattr(AccessHistory, "add_entry", add_old_entry)
+    monkeypatch.setattr("acme_manager.domain.audit.access_events.with_typed_fields", as_old_entry)
     async with open_site() as (api, stored):
         await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         assert await list_keys_of_ben(api) == ([stored.certificate.key], [])

@@ -16,6 +16,7 @@ from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.origin import CredentialOrigin, Person
 from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.audit.access_events import extract_access_events
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
@@ -459,7 +460,9 @@ def test_history_has_the_imports_of_a_person_and_the_settings_that_still_exist()
         ("ben", "certificate.import", "web/shop", 200),
     ]
     for holder, action, name, status in newest_first:
-        history.add_entry(AuditRecord(at=1, actor="API key", purpose=holder, action=action, object=name, status=status))
+        entry = AuditRecord(at=1, actor="API key", purpose=holder, action=action, object=name, status=status)
+        for event in extract_access_events([entry]):
+            history.add_event(event)
     assert history.changed_settings == {("Notification receiver", "chat"), ("DNS credentials", "corp")}
     assert history.imported_by_person == {"web/shop"}
 
