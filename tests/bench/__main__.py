@@ -20,6 +20,7 @@ _BENCHES = {
     "stalls": "changes of leader when the leader stands still for three seconds",
     "crashes": "failed and held writes when a leader with embedded storage is killed",
     "planned-stops": "failed requests while the leader of embedded storage is stopped 30 times",
+    "idle": "CPU time and disk writes of a single node at rest, with embedded storage",
     "renewals": "renewals with 100,000 certificates",
     "catalogue": "tables and figures of the web UI with 50,000 certificates",
     "requests": "how long a single request can block the event loop",
@@ -39,12 +40,13 @@ _BENCHES = {
     "http": "a request to a CA, next to httpx's own transport and h11",
     "acme-server": "ACME clients, next to requests to the API",
 }
-_PUBLISHED = ("issue", "api", "ui", "cold-start", "failover", "sites", "agent", "agents", "connections")
+_PUBLISHED = ("idle", "issue", "api", "ui", "cold-start", "failover", "sites", "agent", "agents", "connections")
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 # These can measure another commit too.
 _COMPARING_BENCHES = (
+    "idle",
     "access-review",
     "issue",
     "start",
@@ -57,7 +59,7 @@ _COMPARING_BENCHES = (
     "planned-stops",
 )
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
-_CA = ("issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
+_CA = ("idle", "issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
     "pebble": ("pebble", (*_CA, "start")),
@@ -97,7 +99,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seconds", type=int, default=10, help="api: how long each load lasts; ring: the rest; busy")
     comparing = ", ".join(_COMPARING_BENCHES)
     parser.add_argument("--beside", metavar="COMMIT", help=f"{comparing}: also measure this commit, in the same run")
-    parser.add_argument("--idle", type=int, default=60, help="agent: seconds of idle time to measure; 0 for none")
+    parser.add_argument("--idle", type=int, default=60, help="agent, idle: seconds to measure at rest; 0 for none")
     parser.add_argument("--missing", action="store_true", help="only print which Debian packages are missing")
     args = parser.parse_args(arguments)
     selected = _GROUPS.get(args.what, (args.what,))
