@@ -10,7 +10,9 @@ import math
 
 import trio
 
-_MIN_PAUSE_SECONDS = 5.0  # clients wait longer than this, and a busy machine causes shorter delays
+# Finds every pause of 5 s, although the periodic task sleeps through up to 0.5 s of the pause. Clients wait longer than
+# this, and a busy machine causes shorter delays.
+_MIN_PAUSE_SECONDS = 4.5
 _BACKLOG_SECONDS = 3.0  # after a pause, for reading the requests that have waited
 
 

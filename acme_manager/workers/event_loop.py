@@ -21,10 +21,10 @@ from acme_manager.util.pauses import PauseDetector
 
 _log = structlog.get_logger(__name__)
 
-_SAMPLE_INTERVAL_SECONDS = 0.1
+_SAMPLE_INTERVAL_SECONDS = 0.5  # a stall can be this much longer than the measured delay
 _DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _STALL_SECONDS = 1.0  # half of the shortest leader lease
-_WATCHDOG_INTERVAL_SECONDS = 0.25
+_WATCHDOG_INTERVAL_SECONDS = 0.5
 _MAX_STACK_FRAMES = 30
 _MAX_REMEMBERED_STACKS = 100
 _SCHEDULER_FUNCTIONS = frozenset({"trio._core._run.run", "trio._core._run.unrolled_run"})
@@ -37,8 +37,7 @@ class EventLoopMonitor:
         self._pauses = pauses
         self._delays = Histogram(
             f"{METRIC_PREFIX}_event_loop_delay_seconds",
-            "Delay of the event loop in seconds, sampled ten times a second; high values mean that the node is "
-            "overloaded",
+            "Delay of the event loop in seconds, sampled twice a second; high values mean that the node is overloaded",
             buckets=_DELAY_BUCKETS_SECONDS,
             registry=registry,
         )

@@ -20,7 +20,7 @@ from acme_manager.services.activity import fetches
 from acme_manager.services.issuers.dns_status import DNS_STATUS_PREFIXES
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.state.state import ClusterState
-from acme_manager.util.concurrency import ChangeWaiters
+from acme_manager.util.concurrency import ChangeWaiters, WakeupEvent
 
 CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, APPROVALS, ENDPOINTS = TOPICS = (
     "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit", "approvals",
@@ -49,6 +49,8 @@ class UiChangeNotifier:
         self._certificate_changes = deque[tuple[int, str, str]](maxlen=_MAX_CERTIFICATE_CHANGES)
         self._waits = ChangeWaiters[None]()
         self.close_when = self._waits.close_on_shutdown
+        self._wait_started = WakeupEvent()
+        self._polled_status: dict[str, object] = {}  # by topic
 
     def next_sequence_number(self) -> int:
         """Return a number above that of every change so far, and below that of the next."""
@@ -58,6 +60,7 @@ class UiChangeNotifier:
     @property
     def cursor(self) -> str:
         """A cursor with which a client can later ask what has changed."""
+        self._poll_cluster_and_issuers()  # a change from before the cursor must not be announced after the cursor
         return f"{self.epoch}-{self.next_sequence_number()}"
 
     @contextmanager
@@ -96,19 +99,18 @@ class UiChangeNotifier:
         self._record_change(topic, _ALL_OWNERS)
 
     async def poll_cluster_and_issuers_forever(self) -> None:
-        """Poll the state that does not announce its changes. Never returns."""
-        cluster = self._snapshot_cluster_status()
-        issuers = self._snapshot_issuer_status()
+        """Poll the state that does not announce its changes, while a page is open. Never returns."""
         while True:
+            self._poll_cluster_and_issuers()
             await trio.sleep(_POLL_INTERVAL_SECONDS)
-            previous_cluster = cluster
-            cluster = self._snapshot_cluster_status()
-            if cluster != previous_cluster:
-                self._record_change(CLUSTER, _ALL_OWNERS)
-            previous_issuers = issuers
-            issuers = self._snapshot_issuer_status()
-            if issuers != previous_issuers:
-                self._record_change(ISSUERS, _ALL_OWNERS)
+            if None not in self._waits:
+                await self._wait_started.wait()
+
+    def _poll_cluster_and_issuers(self) -> None:
+        for topic, status in ((CLUSTER, self._snapshot_cluster_status()), (ISSUERS, self._snapshot_issuer_status())):
+            if self._polled_status.get(topic, status) != status:
+                self._record_change(topic, _ALL_OWNERS)
+            self._polled_status[topic] = status
 
     @property
     def closed(self) -> bool:
@@ -128,6 +130,7 @@ class UiChangeNotifier:
             while not (self.closed or topics):
                 topics = self._visible_topics_since(since, owner, is_visible)
                 since = self.next_sequence_number()
+                self._wait_started.notify()
                 if not topics:
                     await self._waits.wait_for_change(None)
         return since, topics

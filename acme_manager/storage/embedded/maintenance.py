@@ -51,6 +51,7 @@ _log = structlog.get_logger(__name__)
 
 
 _CHECK_INTERVAL_SECONDS = 2.0
+_SINGLE_NODE_CHECK_INTERVAL_SECONDS = 10.0
 _FOREIGN_MEMBER_CHECK_INTERVAL_SECONDS = 30.0
 _KEY_CHECK_INTERVAL_SECONDS = 10.0
 _MEMBER_REFRESH_INTERVAL_SECONDS = 10.0  # on followers; the leader reads the members before each change
@@ -101,8 +102,9 @@ class _RaftMaintenance:
 
     async def run(self) -> RaftMembership:
         """Run until this node is no longer a member at its address, and return its new status."""
+        state: RaftState | None = None
         while True:
-            await trio.sleep(_CHECK_INTERVAL_SECONDS)
+            await self._wait_for_next_check(state)
             if trio.current_time() > self._next_member_refresh:
                 await self._refresh_members()
             try:
@@ -186,6 +188,14 @@ class _RaftMaintenance:
         else:
             self._recorded_voters = ""  # another leader may change the record
         return membership
+
+    async def _wait_for_next_check(self, state: RaftState | None) -> None:
+        """Wait between two checks. A healthy single node waits longer, unless a health check of OpenBao fails."""
+        if state is None or len(state.servers) > 1 or self.node.may_have_peers or self._problem:
+            await trio.sleep(_CHECK_INTERVAL_SECONDS)
+            return
+        with trio.move_on_after(_SINGLE_NODE_CHECK_INTERVAL_SECONDS):
+            await self.bao.found_inactive.wait()
 
     async def _record_voters(self, servers: Collection[RaftServer]) -> None:
         """In a StatefulSet, write the names of the voting pods to the ConfigMap if the names have changed."""

@@ -54,7 +54,7 @@ from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.storage.markers import StorageMarkers
 from acme_manager.util.backoff import Backoff
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently, run_in_background
+from acme_manager.util.concurrency import WakeupEvent, map_concurrently, run_in_background
 from acme_manager.util.files import MemoryFiles
 
 # `initialize` requests run once, on an empty database, with root privileges, so no root token is ever
@@ -187,7 +187,7 @@ def build_openbao_config(
         "listener": listeners,
         "seal": {"static": seal},
         "user_lockout": [{APPROLE: {"disable_lockout": True}}],
-        "telemetry": {"prometheus_retention_time": "60s"},
+        "telemetry": {"prometheus_retention_time": "0s"},  # off: no role may read OpenBao's metrics
         "disable_standby_reads": True,
         "raw_storage_endpoint": True,  # for certificates.py
         "ui": False,
@@ -344,6 +344,7 @@ class RunningBao:
     program: OpenBaoProcess
     log: BaoLog
     admin_client: BaoAdminClient
+    found_inactive: WakeupEvent = attrs.field(factory=WakeupEvent)  # by a health check: silent, sealed or standby
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)

@@ -266,8 +266,11 @@ class OpenBaoSupervisor:
             is_responding = True
             local_problem = ""
             try:
-                await bao.admin_client.fetch_health()
+                health = await bao.admin_client.fetch_health()
+                if health.standby or health.sealed:
+                    bao.found_inactive.notify()
             except VaultNoResponseError as error:
+                bao.found_inactive.notify()
                 # A shortage in this process is no reason to kill an OpenBao that responds to others.
                 is_responding = False
                 local_problem = describe_resource_shortage(error)

@@ -33,10 +33,18 @@ async def test_blocked_event_loop_is_measured_and_logged(autojump_clock: trio.te
     assert [(entry["event"], entry["seconds"]) for entry in logs if "seconds" in entry] == [
         (
             "the event loop was blocked, which delayed requests; if this repeats, check the CPU load of this host",
-            pytest.approx(1.95, abs=0.01),
+            pytest.approx(1.55, abs=0.01),
         )
     ]
     assert registry.get_sample_value("acme_manager_event_loop_stalls_total") == 1
+
+
+async def test_pause_of_five_seconds_is_detected_right_after_a_sample(mock_clock):
+    pauses = PauseDetector()
+    async with run_in_background(EventLoopMonitor(CollectorRegistry(), pauses).run):
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(5.0)
+        assert pauses.may_have_waited_through_pause(trio.current_time())
 
 
 async def test_blocking_stack_is_logged_during_the_stall_without_variables(autojump_clock):

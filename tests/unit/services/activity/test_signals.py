@@ -131,6 +131,21 @@ async def test_members_and_issuers_are_polled_every_second(autojump_clock: MockC
             assert await bench.changed_topics(since, None) == {ISSUERS}
 
 
+async def test_members_are_polled_only_for_open_pages(autojump_clock: MockClock) -> None:
+    async def add_member_later() -> None:
+        await trio.sleep(10)
+        bench.cluster.more.append({"name": "node-9", "state": "ACTIVE", "voter": True})
+
+    with open_bench() as bench:
+        async with run_in_background(bench.signals.poll_cluster_and_issuers_forever) as nursery:
+            await add_member_later()
+            assert trio.lowlevel.current_statistics().seconds_to_next_deadline > 1
+            since = int(bench.signals.cursor.partition("-")[2])
+            assert (await bench.signals.wait_for_changed_topics(since, None, 15))[1] == set()
+            nursery.start_soon(add_member_later)
+            assert (await bench.signals.wait_for_changed_topics(since, None, 11.5))[1] == {CLUSTER}
+
+
 async def test_member_update_between_two_polls_is_not_missed() -> None:
     with open_bench() as bench:
         since = bench.signals.next_sequence_number()

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from functools import partial
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+import trio
 
 from acme_manager.errors import StorageUnavailable
 from acme_manager.storage.embedded import maintenance
 from acme_manager.storage.embedded.administration import RaftState
 from acme_manager.storage.embedded.decisions import UNREACHABLE, RaftMembership, StoragePeer
 from acme_manager.storage.embedded.folder import DataMarker
+from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor
+from acme_manager.storage.errors import VaultNoResponseError
+from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.unit.storage.embedded.raft_servers import build_servers
 
+ACTIVE = MagicMock(standby=False, sealed=False)
 JOINED = StoragePeer(cluster="cluster")
 
 
@@ -40,6 +46,29 @@ async def test_renamed_node_leaves_only_if_its_new_name_resolves(loop, monkeypat
     state = RaftState(servers={server.id: server for server in build_servers("VLV")})
     assert await loop._check_own_membership(client, state) is membership
     assert client.send_request.called == bool(addresses)
+
+
+@pytest.mark.parametrize(
+    ("letters", "may_have_peers", "health", "seconds"),
+    [
+        ("L", False, ACTIVE, 10),
+        ("L", True, ACTIVE, 2),
+        ("LN", False, ACTIVE, 2),
+        ("L", False, MagicMock(standby=True, sealed=False), 2),
+        ("L", False, MagicMock(standby=False, sealed=True), 2),
+        ("L", False, VaultNoResponseError("silent"), 2),
+    ],
+)
+async def test_only_a_healthy_single_node_is_checked_less_often(
+    loop, autojump_clock, letters, may_have_peers, health, seconds
+):
+    loop.node.may_have_peers = may_have_peers
+    loop.bao.found_inactive = WakeupEvent()
+    loop.bao.admin_client.fetch_health = AsyncMock(side_effect=[ACTIVE, *[health] * 10])
+    started_at = trio.current_time()
+    async with run_in_background(partial(OpenBaoSupervisor(loop.node, MagicMock())._monitor_openbao, loop.bao)):
+        await loop._wait_for_next_check(RaftState(servers={server.id: server for server in build_servers(letters)}))
+    assert trio.current_time() - started_at == seconds
 
 
 async def test_voters_are_recorded_after_each_change_or_failure(loop):

@@ -33,6 +33,7 @@ async def test_frozen_server_keeps_its_healthy_openbao(autojump_clock, bao, proc
         await trio.sleep(1)
         if trio.current_time() > started_at + 3:
             raise VaultNoResponseError("timed out")
+        return MagicMock(standby=False, sealed=False)
 
     bao.admin_client.fetch_health = fetch_health
     async with run_in_background(partial(OpenBaoSupervisor(MagicMock(), MagicMock())._monitor_openbao, bao)):
