@@ -31,7 +31,7 @@ from acme_manager.util.concurrency import WakeupEvent
 
 _BATCH_SECONDS = 5.0  # heartbeats that are sent together share event loop iterations, and the leader's confirmation
 _NODE_CHECK_INTERVAL_SECONDS = 2.0
-_RECONNECTS_PER_SECOND_AND_NODE = 45  # for each remaining node; a reconnect costs up to 15 ms of CPU time
+_RECONNECTS_PER_SECOND_AND_NODE = 30  # for each remaining node; a reconnect costs up to 15 ms of CPU time
 
 
 @attrs.frozen(kw_only=True)
