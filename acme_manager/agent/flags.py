@@ -124,6 +124,9 @@ class AgentFlags:
         "Skip the confirmation prompt of the revoke and delete commands. With the renew command, order the "
         "certificate even if the preflight check (such as DNS and CAA) finds a problem.",
     )
+    remove_entry: bool = flag(
+        "remove-entry", False, "With the delete command: also remove the certificate from the configuration file."
+    )
     config_check: bool = flag("config-check", False, "Validate the configuration file, then exit.")
     config_check_lenient: bool = flag(
         "config-check.lenient",

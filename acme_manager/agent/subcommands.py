@@ -9,6 +9,7 @@ import json
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, redirect_stdout
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import TypeVar
@@ -24,7 +25,8 @@ from rich.text import Text
 from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.commands import run_hook_command
 from acme_manager.agent.config.load import load_agent_config
-from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
+from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.dry_run import list_planned_changes
 from acme_manager.agent.files.install import list_files_to_remove
@@ -39,6 +41,7 @@ from acme_manager.agent.matching import (
     find_read_only_identities,
     match_server_certificates,
 )
+from acme_manager.agent.planning.deletions import format_retirement_advice
 from acme_manager.agent.planning.model import FailedServerQuery, PlannedStep, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.server.client import ServerClient, build_request_from_config
@@ -324,7 +327,12 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             on_server = {identity: listed[identity] for identity in listed if identity not in files_only}
             # A certificate that the server has lost may still be installed here.
             deletable: dict[str, Certificate | CertificateStateEntry] = {**state_file.entries, **on_server}
-            selected = _select_certificates_by_name(deletable, _require_certificate_names(names))
+            selected: dict[str, object] = {}
+            for name in _require_certificate_names(names):
+                if self._flags.remove_entry and name in config.certificates_by_identity:  # may have no files
+                    selected[name] = config.certificates_by_identity[name]
+                else:
+                    selected.update(_select_certificates_by_name(deletable, (name,)))
             _refuse_installed_certificates("delete", selected, config, on_server)
             # Files are removed even if the agent no longer installs any.
             config = attrs.evolve(config, common=attrs.evolve(config.common, certificate_deploy=True))
@@ -371,6 +379,8 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         if identity in on_server:
             await _print_other_hosts_using(executor.context.server_client, on_server[identity])
         outcome = "revoked and deleted" if revoke else "deleted"
+        configured = executor.context.config.certificates_by_identity.get(identity)
+        await self._remove_entry_if_requested(configured, dry_run=True)  # fail before anything is deleted
         if self._flags.dry_run:
             print_result(identity, f"would be {outcome}", {})
             await trio.to_thread.run_sync(_print_files_to_remove, common, identity)
@@ -391,12 +401,27 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                     f"{path} was not deleted, because this agent did not install it. Remove the file manually if "
                     "nothing uses it"
                 )
-        if identity in executor.context.config.certificates_by_identity:
+        await self._remove_entry_if_requested(configured, dry_run=False)
+        if configured and not self._flags.remove_entry:
+            only_installs = configured.install or self._flags.pull_only
+            consequence = "reports a missing certificate" if only_installs else "requests the certificate again"
             print(
-                f"{self._flags.config_path} still lists {identity}: remove the entry, or the next run requests the "
-                "certificate again"
+                f"{self._flags.config_path} still lists {identity}: remove the entry, or the next run {consequence}. "
+                f"{format_retirement_advice(identity)}"
             )
         return ""
+
+    async def _remove_entry_if_requested(self, entry: ConfiguredCertificate | None, *, dry_run: bool) -> None:
+        if entry is None or not self._flags.remove_entry:
+            return
+        path = Path(self._flags.config_path)
+        await trio.to_thread.run_sync(
+            partial(remove_config_entry, path, self.runner.environ, entry.identity, dry_run=dry_run)
+        )
+        if self._flags.dry_run:
+            print(f"The entry of {entry.identity} would be removed from {path}")
+        elif not dry_run:
+            print(f"Removed the entry from {path}. The agent's next run updates the host's status")
 
     def _require_confirmation(self, action: str, identity: str) -> None:
         if self._flags.yes:

@@ -81,6 +81,8 @@ def _reject_ignored_input(flags: AgentFlags, command: str, names: Sequence[str],
     """Exit if the command would ignore a typed flag or argument. The service's flags limit only the service's runs."""
     if command and flags.import_from:
         exit_with_usage_error(f"{PROGRAM} {command}: -import can't be combined with a command: remove one of them")
+    if flags.remove_entry and command != "delete":
+        exit_with_usage_error(f"{PROGRAM}: -remove-entry applies only to the delete command: remove the flag")
     if command == "upgrade" and names:
         exit_with_usage_error(
             f"{PROGRAM} upgrade: unexpected argument '{names[0]}': the server's version is the only choice. To show "

@@ -96,8 +96,8 @@ AGENT = CliCommand(
             "Delete certificates on the server, and their files on this host.",
             f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes them if "
             "common.revoke_on_delete is set.",
-            flags=("json", "yes", "dry-run"),
-            examples=("www.example.com",),
+            flags=("json", "yes", "dry-run", "remove-entry"),
+            examples=("www.example.com", "www.example.com -remove-entry"),
         ),
         _define_agent_command(
             "deliver",

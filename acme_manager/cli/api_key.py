@@ -28,6 +28,8 @@ from acme_manager.config.api_key_rotation import (
 from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load_config
 from acme_manager.config.model import ApiKey, Config
+from acme_manager.config.writing import write_config_file_atomically
+from acme_manager.config.yaml_text import append_yaml_list_item
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -35,9 +37,7 @@ from acme_manager.domain.times import format_go_duration
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
-from acme_manager.setup.files import write_config_file_atomically
 from acme_manager.setup.secret_files import ConfigEdit, separate_secrets
-from acme_manager.setup.yaml_text import append_yaml_list_item
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import read_text_file
 

@@ -33,6 +33,8 @@ from acme_manager.cli.prompts import (
 from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
 from acme_manager.config.model import VAULT_PKI, Config, Flags, VaultConfig
+from acme_manager.config.writing import write_config_file_atomically
+from acme_manager.config.yaml_text import format_block_yaml, set_yaml_value
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
@@ -41,12 +43,11 @@ from acme_manager.http01.external_store import HTTP01
 from acme_manager.http01.reachability import EXTERNAL_REDIRECT, check_http01_reachability
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.preflight.dns import check_challenge_addresses
-from acme_manager.setup.files import ServerInstallationPaths, write_config_file_atomically
+from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.host_commands import run_host_command
 from acme_manager.setup.installed_config import load_installed_config
 from acme_manager.setup.other_node import is_node_serving_tls
 from acme_manager.setup.secret_files import SECRET_FILE_SUFFIX, separate_secrets
-from acme_manager.setup.yaml_text import format_block_yaml, set_yaml_value
 from acme_manager.storage.keys import FENCE
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.files import read_text_file

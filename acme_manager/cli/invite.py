@@ -21,15 +21,16 @@ from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
+from acme_manager.config.writing import write_config_file_atomically
+from acme_manager.config.yaml_text import append_yaml_list_item
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.ring.seeds import Seed, SeedLookup, parse_seed
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
-from acme_manager.setup.files import InstallationFlags, ServerInstallationPaths, write_config_file_atomically
+from acme_manager.setup.files import InstallationFlags, ServerInstallationPaths
 from acme_manager.setup.other_node import DEFAULT_SERVER_PORT, NodeConfigBundle, UnauthenticatedNodeClient
-from acme_manager.setup.yaml_text import append_yaml_list_item
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import read_text_file

@@ -33,6 +33,7 @@ from acme_manager.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.cli.installed import InstalledPackageDefaults
 from acme_manager.cli.prompts import SettingPrompter, parse_yes_or_no, run_and_print_errors
 from acme_manager.config.flag_types import flag
+from acme_manager.config.writing import write_config_file_atomically
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.service_snippets import NGINX
@@ -49,7 +50,6 @@ from acme_manager.setup.agent import (
     list_undoable_setups,
     record_changes_for_undo,
 )
-from acme_manager.setup.files import write_config_file_atomically
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR, HostCommandFailed, find_executable, run_host_command
 from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.setup.web_servers.apache import disable_unused_apache_modules

@@ -20,6 +20,8 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.config import dotenv
 from acme_manager.config.document import KeyPath, load_yaml_text
+from acme_manager.config.writing import write_config_file_atomically
+from acme_manager.config.yaml_text import append_yaml_block_item, append_yaml_list_item, remove_yaml_key, set_yaml_value
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     WebServerSnippet,
@@ -35,10 +37,8 @@ from acme_manager.setup.files import (
     FLAGS_VARIABLE,
     NOT_WRITABLE_MESSAGE,
     set_variable_in_env_text,
-    write_config_file_atomically,
 )
 from acme_manager.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
-from acme_manager.setup.yaml_text import append_yaml_block_item, append_yaml_list_item, remove_yaml_key, set_yaml_value
 from acme_manager.util.files import ChildPathDescriptor, read_text_file, write_text_atomically
 
 _SAFE_PATH_PATTERN = re.compile(r"[\w./*@:+-]+")

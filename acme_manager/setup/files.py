@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from shlex import join, quote, split
 
@@ -16,10 +14,11 @@ from acme_manager.config import dotenv
 from acme_manager.config.address import parse_listen_address
 from acme_manager.config.flag_types import FlagType, flag, list_declared_flags
 from acme_manager.config.flags import Flags
+from acme_manager.config.writing import write_config_file_atomically
 from acme_manager.errors import ConfigInvalid, ValidationError, make_flag_error
-from acme_manager.service_manager import is_in_container, is_in_pod
+from acme_manager.service_manager import is_in_pod
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR
-from acme_manager.util.files import describe_read_error, open_for_atomic_replace, read_text_file
+from acme_manager.util.files import describe_read_error, read_text_file
 
 # the defaults of -config-path and -env-config-path
 _DEFAULT_CONFIG_PATH = "config.yml"
@@ -162,31 +161,6 @@ class InstallationFlags:
     def installation_paths(self) -> ServerInstallationPaths:
         """The paths of the installation's existing or future files."""
         return ServerInstallationPaths.from_flags(self.config_path, self.env_config_path)
-
-
-def write_config_file_atomically(path: Path, content: bytes) -> None:
-    """Replace a file atomically, keeping its owner and mode. A new file gets the group of its directory.
-
-    If a package or an administrator prepared the directory for a non-root server, that group is the server's, so a file
-    that root creates is readable by the group. So is any new file in a container, which may run as any user of the
-    group.
-    """
-    path = path.resolve()
-    with open_for_atomic_replace(path) as file:
-        if path.exists():
-            old_stat = path.stat()
-            owner = old_stat.st_uid
-            group = old_stat.st_gid
-            mode = stat.S_IMODE(old_stat.st_mode)
-        else:
-            owner = os.geteuid()
-            group = path.parent.stat().st_gid
-            is_for_group = (owner == 0 and group != 0) or is_in_container()
-            mode = 0o640 if is_for_group else 0o600
-        with suppress(PermissionError):  # only root may change a file's owner
-            os.fchown(file.fileno(), owner, group)
-        os.fchmod(file.fileno(), mode)
-        file.write(content)
 
 
 def set_variable_in_env_text(env_text: str, name: str, value: str) -> str:

@@ -19,9 +19,10 @@ from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
 from acme_manager.config.secret_references import list_secret_references
 from acme_manager.config.warnings import walk_strings
+from acme_manager.config.writing import write_config_file_atomically
 from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, Unavailable
-from acme_manager.setup.files import ServerInstallationPaths, select_cluster_wide_flags, write_config_file_atomically
+from acme_manager.setup.files import ServerInstallationPaths, select_cluster_wide_flags
 from acme_manager.util.files import read_text_file
 
 DEFAULT_SERVER_PORT = 8989

@@ -25,9 +25,9 @@ from acme_manager.config.secret_references import (
     find_secret_settings,
     list_secret_references,
 )
+from acme_manager.config.yaml_text import set_yaml_value
 from acme_manager.errors import InvalidRequest
 from acme_manager.setup.files import ServerInstallationPaths
-from acme_manager.setup.yaml_text import set_yaml_value
 
 SECRET_FILE_SUFFIX = ".secret"  # noqa: S105 not a secret
 _NAME_BY_LAST_KEY = {"hash": "api-key-hash", "secret": "tls"}

@@ -22,7 +22,7 @@ from acme_manager.agent.diff import (
 )
 from acme_manager.agent.planning.deletions import (
     NO_LONGER_ON_SERVER_REASON,
-    format_delete_advice,
+    format_retirement_advice,
 )
 from acme_manager.agent.planning.model import (
     NO_FILES,
@@ -55,8 +55,8 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
         return None
     if server_certificate is None and subject.entry:
         return subject.make_blocked_step(
-            f"{NO_LONGER_ON_SERVER_REASON}. The installed files are no longer renewed. {_GRANT_ADVICE}; "
-            f"{format_delete_advice(subject.identity)}"
+            f"{NO_LONGER_ON_SERVER_REASON}. {format_retirement_advice(subject.identity)}. To resume renewals, "
+            "restore a deleted certificate, or run the install command from `acme-manager host add CERTIFICATE` here"
         )
     if server_certificate is None and is_install_entry:
         return subject.make_blocked_step(

@@ -181,6 +181,12 @@ def format_delete_advice(identity: str, condition: str = "no service on any host
     return f"if {condition}, run: acme-manager-client delete {shlex.quote(identity)}"
 
 
+def format_retirement_advice(identity: str) -> str:
+    """Return advice with the command that removes the files and the entry of a certificate that the server lacks."""
+    command = f"acme-manager-client delete {shlex.quote(identity)} -remove-entry"
+    return f"To retire the certificate on this host, run `{command}`"
+
+
 def _find_replacement_identity(plan_input: PlanInput, entry: CertificateStateEntry) -> str:
     """Return the newly configured certificate that seems to replace a removed one; empty for an ordinary removal.
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.config.writing import write_config_file_atomically
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.errors import AcmeManagerError
-from acme_manager.setup.files import write_config_file_atomically
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
 from acme_manager.setup.root_only import require_writable_only_by_root
 from acme_manager.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match

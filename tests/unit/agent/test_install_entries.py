@@ -261,3 +261,38 @@ async def test_entry_can_have_the_id_with_the_owner(host: Host, reference: str, 
     await run_actions(host)
     assert host.text(f"alice/{reference}.crt") == pem
     assert await run_actions(host) == ["keep"]
+
+
+@pytest.mark.parametrize("others", [[], [OWN]])
+@pytest.mark.parametrize("files_deleted_first", [False, True])
+async def test_reported_command_retires_a_deleted_certificate(
+    host: Host, others: list[dict[str, str]], files_deleted_first: bool
+) -> None:
+    name = "a-long-name-" * 5 + "wiki"
+    await issue(host, name=name)
+    host.configure({"install": name}, *others)
+    await run_actions(host)
+    del host.server.stored[name]
+    await host.run()
+    (advice,) = host.server.reports[-1]["undone"]
+    assert f"`acme-manager-client delete {name} -remove-entry`" in advice
+    assert "truncated" not in advice
+    path = host.folder / "client-config.yml"
+    before = path.read_text()
+    flags = {"yes": True} if files_deleted_first else {"dry_run": True, "remove_entry": True}
+    assert await AgentSubcommands(runner=host.runner(**flags)).run("delete", [name]) == OK
+    assert path.read_text() == before
+    assert await AgentSubcommands(runner=host.runner(yes=True, remove_entry=True)).run("delete", [name]) == OK
+    assert not (host.certificates / f"{name}.crt").exists()
+    assert await run_actions(host) == ["keep"] * len(others)
+    assert not host.server.reports[-1].get("undone")
+    assert len(host.server.reports[-1].get("certificates", ())) == len(others)
+
+
+async def test_nothing_is_deleted_if_another_entry_depends_on_the_entry(host: Host) -> None:
+    formats = ["fullchain"]  # written as an anchor and an alias
+    host.configure({**REQUEST, "formats": formats}, {**OWN, "formats": formats})
+    await run_actions(host)
+    with pytest.raises(InputRejected, match="anchor"):
+        await AgentSubcommands(runner=host.runner(yes=True, remove_entry=True)).run("delete", ["shared"])
+    assert await run_actions(host) == ["keep", "keep"]

@@ -383,7 +383,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("restore", "", {**PULLED, **LOST}),
         ("nothing", "", {**PULLED, "present": {"acme_account": "caddy"}}),
         ("nothing", "", {**PULLED, "config_changes": DEVICE}),
-        ("keep blocked", f"no longer lists .*; {BY_HAND}", {**PULLED, **NOT_THERE}),
+        ("keep blocked", f"no longer lists .* delete {NAME} -remove-entry`", {**PULLED, **NOT_THERE}),
         ("keep", "^the certificate is not requested, .*pull-only", {**PULLED, **NOT_THERE, "entry": None}),
         ("nothing", "", {**PULLED, **NOT_THERE, **UNCONFIGURED}),
         ("keep", "^up to date$", {**PULLED, **IN_USE}),

@@ -88,6 +88,20 @@ def remove_yaml_key(text: str, key_path: KeyPath) -> str:
     )
 
 
+def remove_yaml_list_item(text: str, key_path: KeyPath, index: int) -> str:
+    """Return the text without an item of the list at `key_path`. Raises InvalidRequest if that is unsafe."""
+    items = list(_get_value_at_path(load_yaml_text(text), key_path))
+    del items[index]
+    node = _find_yaml_node(text, key_path)
+    if not items or not isinstance(node, yaml.SequenceNode) or node.flow_style:
+        return set_yaml_value(text, key_path, items)
+    item = node.value[index]
+    dashes = re.finditer(r"^ *-\s", text[: item.start_mark.index], re.MULTILINE)
+    start = max((dash.start() for dash in dashes), default=0)
+    end = text.find("\n", _get_node_end_offset(item) - 1) + 1 or len(text)
+    return _verify_only_value_changed(text, text[:start] + text[end:], key_path, items)
+
+
 def _format_block_list_item(item: Any) -> str:
     """Return an item of a list in block style."""
     return "- " + _indent_lines(format_block_yaml(item), 2).lstrip(" ")

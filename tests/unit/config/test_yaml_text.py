@@ -7,8 +7,14 @@ from pathlib import Path
 import pytest
 import yaml
 
+from acme_manager.config.yaml_text import (
+    append_yaml_block_item,
+    append_yaml_list_item,
+    remove_yaml_key,
+    remove_yaml_list_item,
+    set_yaml_value,
+)
 from acme_manager.errors import InvalidRequest
-from acme_manager.setup.yaml_text import append_yaml_block_item, append_yaml_list_item, remove_yaml_key, set_yaml_value
 
 FILE = """\
 # ours
@@ -121,3 +127,16 @@ def test_file_that_ends_with_a_document_marker_can_be_edited() -> None:
     text = "---\na:\n  - 1\n---\n# end\n"
     edited = set_yaml_value(append_yaml_list_item(text, ("a",), 2), ("b",), 3)
     assert edited == "---\na:\n  - 1\n  - 2\nb: 3\n---\n# end\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "index", "after"),
+    [
+        ("a:\n  - b: 1\n    c: [2]\n  # d\n  - d: 3\n", 0, "a:\n  # d\n  - d: 3\n"),
+        ("a:\r\n- b # b\r\n-\r\n  c: 1", 1, "a:\r\n- b # b\r\n"),
+        ("a: [b, c] # a\n", 1, "a: [b] # a\n"),
+        ("a:\n- b: 1\nc: 2\n", 0, "a: []\nc: 2\n"),
+    ],
+)
+def test_removing_a_list_item_keeps_the_other_lines(before: str, index: int, after: str) -> None:
+    assert remove_yaml_list_item(before, ("a",), index) == after
