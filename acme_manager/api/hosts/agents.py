@@ -187,6 +187,8 @@ async def submit_host_report() -> Response:
     """
     caller = require_token()
     report = await read_json_body(AgentHostReport)
+    if Scope.READ.is_granted_by(caller.scope):
+        report = current_services().activity.reports.with_current_ids(report, caller)
     is_visible = _build_report_filter(caller, report.host) if caller.read_access.is_restricted else None
     await current_services().activity.host_records.accept_report(
         caller.username, report, can_see=is_visible, sender=caller.id

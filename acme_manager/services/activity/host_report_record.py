@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import build_version_key
 from acme_manager.domain.hosts.host_report import (
     MAX_CRLS,
@@ -104,6 +105,20 @@ def check_report_size(host: HostReport) -> None:
             "fewer certificates in this host's agent",
             "certificates",
         )
+
+
+def rename_installed_certificate(report: AgentHostReport, old_key: str, renamed: Certificate) -> AgentHostReport:
+    """Return the report that an agent sends once it has followed a rename. Only `install` entries follow."""
+    keys = [installed.build_certificate_key(renamed.owner) for installed in report.certificates]
+    if renamed.key in keys:
+        return report
+    certificates = tuple(
+        attrs.evolve(installed, name=renamed.name, issuer=renamed.issuer, domain=renamed.domain)
+        if key == old_key and installed.only_installs
+        else installed
+        for key, installed in zip(keys, report.certificates, strict=True)
+    )
+    return attrs.evolve(report, certificates=certificates)
 
 
 def merge_hidden_certificates(

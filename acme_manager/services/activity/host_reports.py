@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import compress, pairwise
 from operator import attrgetter, not_
@@ -24,6 +24,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import list_version_keys
@@ -52,6 +53,7 @@ from acme_manager.services.activity.host_report_record import (
     has_install_time_gone_backwards,
     merge_crls_of_other_agents,
     merge_hidden_certificates,
+    rename_installed_certificate,
 )
 from acme_manager.services.certificate_store.versions import RevocationLookup
 from acme_manager.services.collections.registry import CollectionRegistry
@@ -187,6 +189,29 @@ class HostReportRegistry:
         new = replace(new, senders=senders, crl_senders=crl_senders)
         self._evict_until_report_fits(new.key, previous, owner, len(encode_host_report(new)))
         self.publish_report(new)
+
+    async def follow_rename(self, old_key: str, renamed: Certificate, can_read: Callable[[HostReport], bool]) -> None:
+        """As the leader, put the new ID into the reports of the hosts that will follow. Raises NotLeader, NoQuorum."""
+        async for host_key in CooperativeIterator(tuple(self.host_keys_with_certificate(old_key))):
+            host = self._reports.get(host_key)
+            if host is None or not can_read(host):
+                continue
+            report = rename_installed_certificate(host.report, old_key, renamed)
+            if report != host.report:
+                earlier = {renamed.key if key == old_key else key: at for key, at in host.earlier.items()}
+                with suppress(InvalidRequest):  # a report that becomes too large must not stop the rename
+                    self.publish_report(replace(host, report=report, earlier=earlier))
+
+    def with_current_ids(self, report: AgentHostReport, sender: Token) -> AgentHostReport:
+        """Return a report without the former IDs of bound certificates, which a run during a rename still sends."""
+        certificates = self.serials.certificates
+        reported_keys = (installed.build_certificate_key(sender.username) for installed in report.certificates)
+        missing_keys = {key for key in reported_keys if certificates.get(key) is None}
+        for binding in sender.bindings:
+            renamed = certificates.get(binding.key)
+            if binding.former_key in missing_keys and renamed is not None and renamed.ref.uid == binding.uid:
+                report = rename_installed_certificate(report, binding.former_key, renamed)
+        return report
 
     def hosts_with_certificate(self, id: CertificateId) -> Sequence[tuple[HostReport, InstalledCertificate]]:
         """Return the hosts that report a certificate with this id, sorted by name."""

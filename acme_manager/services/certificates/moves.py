@@ -10,6 +10,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.token import Scope, has_token_expired
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     RESERVED_OWNER_MESSAGE,
@@ -27,6 +28,7 @@ from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, Inv
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.archive import CertificateArchive
 from acme_manager.services.certificate_store.versions import LoadedVersion
@@ -251,9 +253,18 @@ class CertificateMoves:
                 if new_id.owner == old_id.owner:
                     await orders.revocations.copy_predecessors(old_id, own_versions, moved)
                     await self.fetches.copy_downloads(old_id, moved)
+                    await self.reports.follow_rename(old_id.key, moved, partial(self._can_host_read, moved))
                 await orders.withdraw(old_id)
                 await store.purge(old_id)
         return moved
+
+    def _can_host_read(self, certificate: Certificate, host: HostReport) -> bool:
+        return any(
+            Scope.READ.is_granted_by(token.scope)
+            and token.read_access.covers(certificate)
+            and not has_token_expired(token, self.deps.clock.now())
+            for token in filter(None, map(self.deps.state.tokens.get, host.senders))
+        )
 
     async def _read_own_versions(self, old_id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the versions that must stay revocable under the new ID.

@@ -267,3 +267,23 @@ async def test_retired_agent_is_not_an_api_client():
         response = await send(api, None, "POST", "/impact", {"action": "delete", "certificates": ["alice/shared"]})
         programs = {dependent["name"].split()[0] for dependent in response["impacts"][0]["dependents"]}
         assert programs == {"acme-manager-client/2", "curl"}
+
+
+async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_report():
+    async with open_api() as api:
+
+        def list_hosts(name):
+            return set(api.services.activity.reports.host_keys_with_certificate(f"alice/{name}"))
+
+        certificate = await create_certificate(api, SHARED)
+        token = await add_host(api, "bound", certificate, only_installs=True, installs=["shared"])
+        await add_host(api, "unbound", certificate, only_installs=True)
+        await add_host(api, "older", certificate, installs=["shared"])
+        await add_host(api, "no-access", certificate, only_installs=True, scope=["create"])
+        for old, new in (("shared", "wiki"), ("wiki", "docs"), ("docs", "wiki")):
+            await rename(api, f"alice/{old}", f"alice/{new}")
+            assert list_hosts(new) == {"alice/bound", "alice/unbound"}
+            # The report of a run that began before the rename.
+            await add_host(api, "bound", {**certificate, "name": old}, only_installs=True, token=token)
+            assert list_hosts(new) == {"alice/bound", "alice/unbound"}
+            assert list_hosts("shared") == {"alice/older", "alice/no-access"}
