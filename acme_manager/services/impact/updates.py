@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
+from datetime import timedelta
 
 from msgspec.structs import replace
 
@@ -13,10 +14,12 @@ from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier, parse_san_leniently
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import Candidate, Verdict
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.object_ids import shorten_id
 from acme_manager.services.impact.analysis import ImpactAnalyzer, describe_flaws
 from acme_manager.services.impact.holders import Holder
@@ -24,6 +27,7 @@ from acme_manager.services.impact.losses import CertificateLoss, CertificateLoss
 from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
 from acme_manager.util.concurrency import CooperativeIterator
 
+_UNDO_WINDOW = timedelta(minutes=15)
 _UNCOVERED_EDIT_EFFECT = "Its token doesn't allow the new names or issuer, so it gets no further version."
 _LOST_KEY_EFFECT = "The server won't have the new private key, so the host can't download that key."
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
@@ -154,18 +158,38 @@ def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:
     return bool(key_type) and (bool(certificate.csr) or key_type.lower() != get_key_type(certificate))
 
 
+async def _were_names_just_added(analyzer: ImpactAnalyzer, certificate: Certificate, names: Collection[str]) -> bool:
+    """Return True if a certificate was just issued, and has earlier versions, none of which covers any of the names."""
+    if abs(analyzer.deps.clock.now() - from_unix_milliseconds(certificate.issued_at)) >= _UNDO_WINDOW:
+        return False
+    try:
+        versions = await analyzer.holders.host_access.revocations.read_own_versions(certificate.id)
+    except Unavailable:
+        return False
+    if any(version.stored is None for version in versions):
+        return False
+    records = (version.stored.certificate for version in versions if version.stored)
+    others = [record for record in records if record.serial != certificate.serial]
+    if not any(other.issued_at < certificate.issued_at for other in others):
+        return False
+    other_names = {name for other in others for name in parse_san_leniently(f"{other.domain},{other.san}")}
+    return not any(name in other_names or is_name_covered(other_names, name) for name in names)
+
+
 async def report_dropped_names(
     analyzer: ImpactAnalyzer, previous: Certificate, names: Sequence[str], caller: Token
 ) -> Impact | None:
     """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
 
-    There is no alert if the caller has the key and is the only user, as when an agent follows its configuration.
+    There is no alert if the caller has the key and is the only user, as when an agent follows its configuration, or
+    if the edit only removes names that were just added.
     """
     verdict = _check_edit(analyzer, previous, names)
     if not verdict.lost_names:
         return None
     holders = await analyzer.list_holders_of_names(previous, set(verdict.lost_names))
-    if not previous.csr or any(caller.id not in holder.token_ids for holder in holders):
+    affects_others = not previous.csr or any(caller.id not in holder.token_ids for holder in holders)
+    if affects_others and not await _were_names_just_added(analyzer, previous, verdict.lost_names):
         loss = CertificateLoss(at=analyzer.deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
         await CertificateLosses(analyzer.deps, LossKind.NAMES).record({previous.key: loss})
     return await analyzer.analyze_verdict(previous, verdict)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
@@ -9,6 +11,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.request_bodies import TokenParams
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.world import MovableClock
 
 ALL_SCOPES = ["create", "read", "update", "delete"]
 SHARED = {"name": "shared", "issuer": "test", "domain": "example.com"}
@@ -287,3 +290,18 @@ async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_r
             await add_host(api, "bound", {**certificate, "name": old}, only_installs=True, token=token)
             assert list_hosts(new) == {"alice/bound", "alice/unbound"}
             assert list_hosts("shared") == {"alice/older", "alice/no-access"}
+
+
+@pytest.mark.parametrize(
+    ("minutes", "san", "has_alert"),
+    [(1, "old.example.com", False), (15, "old.example.com", True), (1, "x.example.com", True)],
+)
+async def test_prompt_undo_of_an_added_name_raises_no_alert(minutes, san, has_alert):
+    clock = MovableClock()
+    async with open_api(clock=clock) as api:
+        certificate = await create_certificate(api, {**SHARED, "san": "old.example.com"})
+        await add_host(api, "web1", certificate, only_installs=True)
+        for names in ("old.example.com,new.example.com", san):
+            clock.at += timedelta(minutes=minutes)
+            await send(api, None, "PUT", "/certificate?owner=alice", {**SHARED, "san": names})
+        assert ("Names were removed" in str(await send(api, None, "GET", "/alerts"))) is has_alert
