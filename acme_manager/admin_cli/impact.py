@@ -19,13 +19,16 @@ _MAX_PRINTED_DEPENDENTS = 20
 def post_impact_request(client: ApiClient, body: JsonObject) -> list[JsonObject]:
     """Return the impacts. An older server omits those of a new issuer, and rates a rename as a deletion.
 
-    Raises ApiError.
+    An older server also rates `end_tokens` separately. Raises ApiError.
     """
     try:
         return list(client.post("/impact", body, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"])
     except ApiError as error:
         if error.status == HTTPStatus.BAD_REQUEST and body.get("action") == "rename":
             return post_impact_request(client, {**body, "action": "delete"})
+        if error.status == HTTPStatus.BAD_REQUEST and "end_tokens" in body:
+            impacts = post_impact_request(client, {name: value for name, value in body.items() if name != "end_tokens"})
+            return impacts + post_impact_request(client, {"action": "revoke", "tokens": body["end_tokens"]})
         updates = body.get("certificate_updates", ())
         if error.status != HTTPStatus.BAD_REQUEST or not any("issuer" in update for update in updates):
             raise

@@ -37,7 +37,7 @@ _FIELDS_BY_ACTION = {
     ImpactAction.DELETE: ("certificates", "tokens", "teams", "issuers", "dns_credentials"),
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
     ImpactAction.REVOKE_EARLIER: ("certificates",),
-    ImpactAction.REPLACE: ("certificates", "tokens"),
+    ImpactAction.REPLACE: ("certificates", "tokens", "end_tokens"),
     ImpactAction.RENAME: ("certificates",),
     ImpactAction.TRANSFER: ("certificates",),
     ImpactAction.RETIRE: ("root",),
@@ -74,6 +74,7 @@ class ImpactParams:
     - `certificates`: certificate IDs, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. `replace` replaces the key, and revokes
       the old certificate.
     - `tokens`: token IDs. `replace` gives the token a new secret.
+    - `end_tokens`: for `replace`, the IDs of tokens that are revoked before the keys are replaced.
     - `teams`: the owners of teams that are deleted together with their tokens.
     - `issuers`, `dns_credentials`: for `delete`, the names of issuers and of DNS credentials. Their impact leaves out
       the `certificates` of the same request.
@@ -87,6 +88,7 @@ class ImpactParams:
     action: str = ""
     certificates: tuple[str, ...] = ()
     tokens: tuple[str, ...] = ()
+    end_tokens: tuple[str, ...] = ()
     teams: tuple[str, ...] = ()
     issuers: tuple[str, ...] = ()
     dns_credentials: tuple[str, ...] = ()
@@ -124,10 +126,12 @@ async def analyze_impact() -> Response:
     params = await read_json_body(ImpactParams, strict=True)
     action = _validate_params(params)
     server_settings = (params.issuer, params.issuers, params.dns_credentials, params.dns_credentials_updates)
-    if any((params.tokens, params.token_updates, params.teams, params.issuer_updates, *server_settings)):
+    tokens = (params.tokens, params.end_tokens, params.token_updates)
+    if any((*tokens, params.teams, params.issuer_updates, *server_settings)):
         viewer.require_admin_or_auditor()
     private_cas = current_services().private_cas
-    impacts = await _analyze_certificates(viewer, params.certificates, action)
+    impacts = await _analyze_certificates(viewer, params.certificates, action, params.end_tokens)
+    impacts += await _analyze_tokens(params.end_tokens, ImpactAction.REVOKE, impacts)
     impacts += [await _analyze_certificate_update(viewer, update) for update in params.certificate_updates]
     impacts += [await analyze_token_update(update) for update in params.token_updates]
     impacts += await _analyze_tokens(params.tokens, action)
@@ -160,7 +164,7 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
         raise InvalidRequest("'serials' and 'root' need 'issuer', and 'issuer' needs one of them", "issuer")
     object_ids = {
         "certificates": [*params.certificates, *(update.id for update in params.certificate_updates)],
-        "tokens": [*params.tokens, *(update.id for update in params.token_updates)],
+        "tokens": [*params.tokens, *params.end_tokens, *(update.id for update in params.token_updates)],
         "teams": params.teams,
         "issuers": [*params.issuers, *(update.id for update in params.issuer_updates)],
         "dns_credentials": [*params.dns_credentials, *(update.id for update in params.dns_credentials_updates)],
@@ -174,7 +178,9 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
     return action
 
 
-async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: ImpactAction) -> list[Impact]:
+async def _analyze_certificates(
+    viewer: Viewer, keys: Sequence[str], action: ImpactAction, end_tokens: Sequence[str]
+) -> list[Impact]:
     services = current_services()
     certificates = {}
     for key in keys:
@@ -182,7 +188,9 @@ async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: Imp
             certificates[key] = services.certificates.actions.get_metadata(
                 CertificateId.from_key(key), viewer.read_access
             )
-    impacts = await services.impact.analyze_certificates(list(certificates.values()), action, viewer.read_access)
+    impacts = await services.impact.analyze_certificates(
+        list(certificates.values()), action, viewer.read_access, frozenset(end_tokens)
+    )
     if action is ImpactAction.DELETE:
         impacts = list(map(warn_about_default_revocation, impacts, certificates.values()))
     impact_by_key = dict(zip(certificates, impacts, strict=True))
@@ -219,13 +227,15 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
     return impact if update.revocation_reason else warn_about_default_revocation(impact, certificate)
 
 
-async def _analyze_tokens(token_ids: Sequence[str], action: ImpactAction) -> list[Impact]:
+async def _analyze_tokens(
+    token_ids: Sequence[str], action: ImpactAction, combined_with: Sequence[Impact] = ()
+) -> list[Impact]:
     if not token_ids:
         return []
     services = current_services()
     wanted_ids = set(token_ids)
     tokens = [token for token in services.access.tokens.list_tokens() if token.id in wanted_ids]
-    impact_by_id = {impact.id: impact for impact in await services.impact.analyze_tokens(tokens, action)}
+    impact_by_id = {impact.id: impact for impact in await services.impact.analyze_tokens(tokens, action, combined_with)}
     return [impact_by_id.get(token_id) or build_missing_impact("token", token_id) for token_id in token_ids]
 
 

@@ -118,7 +118,7 @@ def add_token_owner_to_audit_entry(token: Token) -> None:
 
 
 async def revoke_tokens_with_audit(
-    tokens: Iterable[Token], expected_versions: Mapping[str, str] | None = None, *, dismiss_hosts: bool = True
+    tokens: Iterable[Token], expected_versions: Mapping[str, str] | None = None, *, dismiss_hosts: bool = False
 ) -> None:
     """Revoke tokens, each with an entry in the audit log. With `dismiss_hosts`, also remove the tokens' hosts.
 

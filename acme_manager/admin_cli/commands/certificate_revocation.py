@@ -61,17 +61,21 @@ def replace_key(
 ) -> int:
     """Replace a leaked private key, and revoke the old certificate.
 
-    The server first issues a certificate with a new key, so the service keeps running. Agents install the new
-    certificate. Files that you have downloaded must be downloaded again. If hosts still have the revoked certificate
-    after 30 seconds, the command names them, and exits with 4.
+    The server first issues a certificate with a new key. Hosts have the revoked certificate until their agents install
+    the new certificate: within seconds if connected, or else at their next run. A host whose token you revoke needs a
+    new install command. Files that you have downloaded must be downloaded again.
+
+    If the server generates the key, the command waits. If hosts still have the revoked certificate after 30 seconds,
+    the command names them, and exits with 4.
     """
     client = session.client
     reference = find_certificate(client, **selection)
-    impacts = request_impacts(session, client, "replace", certificates=[reference.id])
-    require_existing(session, impacts)
+    objects = {"certificates": [reference.id]}
     if token_ids:
         token_ids = [find_token_id(client, token) for token in token_ids]
-        impacts += request_impacts(session, client, "revoke", tokens=list(dict.fromkeys(token_ids)))
+        objects["end_tokens"] = list(dict.fromkeys(token_ids))
+    impacts = request_impacts(session, client, "replace", **objects)
+    require_existing(session, impacts[:1])
     confirm_action(
         session,
         f"Replace the key of {reference.label}, and revoke the old certificate",
@@ -113,6 +117,9 @@ def replace_key(
     if not hosts:
         return ExitCode.SUCCESS
     print_note(f"These hosts still have the revoked certificate and its key: {', '.join(hosts)}.")
+    if token_ids:
+        add_host = format_command("host", "add", reference.label)
+        print_note(f"A host whose token is revoked needs a new install command. To create one, run: {add_host}")
     print_note(f"Run or repair their agents, then check: {format_certificate_command('show', reference.id)}")
     return ExitCode.NEEDS_ATTENTION
 

@@ -239,7 +239,7 @@ async def remove_host(owner: str, name: str) -> Response:
     viewer = await require_viewer()
     request = current_request()
     if parse_query(HostRemovalQuery).revoke_tokens:
-        await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name))
+        await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name), dismiss_hosts=True)
         request.audit_action = None  # each revoked token has its own audit entry
     else:
         await dismiss_hosts(viewer, owner, name)

@@ -36,7 +36,12 @@ from acme_manager.services.catalogue.host_problems import (
     iter_host_problems,
 )
 from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM, HostRow
-from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
+from acme_manager.services.catalogue.host_status import (
+    REVOKED_ACCESS_RUNBOOK_KEY,
+    HostDeployment,
+    HostState,
+    HostStatus,
+)
 from acme_manager.services.catalogue.host_texts import describe_deployment_problems
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -223,6 +228,10 @@ def _build_outdated_alert(group: _HostGroup) -> Alert:
     title, detail = describe_deployment_problems(group.hosts, group.count)
     deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
     advice = get_deployment_advice({certificate.use for certificate in first.problem_deployments})
+    runbook_key = first.problem_deployments[0].use.value
+    if first.is_token_revoked:
+        advice = first.next_step
+        runbook_key = REVOKED_ACCESS_RUNBOOK_KEY
     return Alert(
         key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
         severity=worst_severity(certificate.severity for certificate in deployments),
@@ -230,7 +239,7 @@ def _build_outdated_alert(group: _HostGroup) -> Alert:
         detail=f"{detail} {advice}",
         worse=max(filter(None, map(_get_escalation_time, deployments)), default=None),
         page=_build_group_url(group, first.problem_deployments[0].title),
-        runbook_key=first.problem_deployments[0].use.value,
+        runbook_key=runbook_key,
     )
 
 

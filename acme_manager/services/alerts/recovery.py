@@ -15,7 +15,8 @@ _MAX_DEPLOYMENT_TIME = timedelta(minutes=5)
 
 def find_recovering_certificates(state: NodeState, host: HostStatus) -> set[str]:
     """Return the keys of the urgently replaced certificates that a working agent is about to fetch."""
-    if host.silent or host.disconnected_at or any(step.startswith("fetch ") for step in host.undone):
+    is_cut_off = host.silent or host.disconnected_at or host.is_token_revoked
+    if is_cut_off or any(step.startswith("fetch ") for step in host.undone):
         return set()
     keys = set()
     for deployment in host.problem_deployments:

@@ -113,7 +113,8 @@ class BulkOperations:
     async def preview_operation(self, kind: BulkOperationKind, params: OperationParams) -> BulkOperationPreview:
         """Estimate what an operation would do if it started now. Raises InvalidRequest."""
         self.deps.state.require_loaded()
-        preview = await self.previewer.preview_operation(await self._build_draft_operation(kind, params, ""))
+        draft = await self._build_draft_operation(kind, params, "")
+        preview = await self.previewer.preview_operation(draft, frozenset(params.end_tokens))
         check_tokens_to_revoke(params.end_tokens, preview.readers)
         return preview
 

@@ -120,7 +120,7 @@ class BulkOperationPreviewer:
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
     is_in_agent_config: Callable[[Certificate], bool]
 
-    async def preview_operation(self, operation: BulkOperation) -> BulkOperationPreview:
+    async def preview_operation(self, operation: BulkOperation, end_tokens: frozenset[str]) -> BulkOperationPreview:
         """Estimate an operation that has not started. Raises InvalidRequest."""
         deps = self.deps
         issuers = Counter[str]()
@@ -174,7 +174,9 @@ class BulkOperationPreviewer:
             total=issuers.total(),
             certificates=selected_keys,
             selection=await compute_selection_digest(selected) if is_selection_fixed else "",
-            impact=await self._analyze_impact(operation, selected_keys, tracker.beside) if operation.revokes else None,
+            impact=await self._analyze_impact(operation, selected_keys, tracker.beside, end_tokens)
+            if operation.revokes
+            else None,
             unable=(*manual_steps, *unable)[:MAX_RECORDED_FAILURES],
             per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * SECONDS_PER_DAY)
             if spread_seconds
@@ -238,7 +240,11 @@ class BulkOperationPreviewer:
         return [warning.removesuffix(".") for warning in warnings]
 
     async def _analyze_impact(
-        self, operation: BulkOperation, keys: Sequence[str], keys_of_earlier_versions: Collection[str]
+        self,
+        operation: BulkOperation,
+        keys: Sequence[str],
+        keys_of_earlier_versions: Collection[str],
+        end_tokens: frozenset[str],
     ) -> Impact:
         """Return the impact of an operation that revokes. Of some certificates, only earlier versions are selected."""
         action = ImpactAction.REVOKE if operation.kind is BulkOperationKind.REVOKE else ImpactAction.REPLACE
@@ -249,7 +255,7 @@ class BulkOperationPreviewer:
                 serials = operation.find_serials_to_revoke(certificate, now)
                 dependents += await self.impact.list_version_dependents(certificate, serials.__contains__, action)
             else:
-                dependents += await self.impact.list_dependents(certificate, action)
+                dependents += await self.impact.list_dependents(certificate, action, end_tokens)
         current_keys = [key async for key in CooperativeIterator(keys) if key not in keys_of_earlier_versions]
         records = await self.impact.list_affected_records(ObjectKind.CERTIFICATE, current_keys, action)
         return self.impact.summarize("operation", operation.kind, dependents, records=records)

@@ -65,6 +65,8 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
     if deployments:
         details = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
         details += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
+        if host.is_token_revoked:
+            details += ("token revoked",)
         worst_rank = min(deployment.severity.rank for deployment in deployments)
         for deployment in deployments:
             yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key, deployment.outages)

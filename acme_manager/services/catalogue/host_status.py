@@ -139,6 +139,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     crls: Sequence[HostCrl] = ()
     serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
     disconnected_at: datetime | None = None  # since when its agent, which ran as a service, counts as gone
+    is_token_revoked: bool = False  # all tokens with which it has reported are revoked
 
     @property
     def alert_key(self) -> str:
@@ -224,6 +225,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def next_step(self) -> str:
         """The runbook's advice for the most urgent problem; empty if there is no problem."""
+        if self.is_token_revoked and self.needs_attention:
+            return load_runbook_entries()[REVOKED_ACCESS_RUNBOOK_KEY].advice
         if self.expiring_crls:
             return load_runbook_entries()["host CRL"].advice
         other_problems = (
@@ -361,6 +364,7 @@ class HostEvaluator:
             silent=is_offline,
             disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
             gone=self.can_dismiss_host(host),
+            is_token_revoked=self._is_token_revoked(host),
             redelivers=host.report.redelivers,
             doubled=self.reports.is_duplicated(host),
             senders=tuple(host.senders),
@@ -387,8 +391,10 @@ class HostEvaluator:
 
     def can_dismiss_host(self, host: HostReport) -> bool:
         """Return True if a host is offline or disconnected, or all tokens that it has reported with are revoked."""
-        revoked = host.senders and not any(map(self.state.tokens.get, host.senders))
-        return bool(revoked or host.disconnected_at) or self.reports.is_offline(host)
+        return self._is_token_revoked(host) or bool(host.disconnected_at) or self.reports.is_offline(host)
+
+    def _is_token_revoked(self, host: HostReport) -> bool:
+        return bool(host.senders) and not any(map(self.state.tokens.get, host.senders))
 
     def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         """Return the deployment state of a certificate that a host has reported."""
@@ -521,6 +527,7 @@ def parse_host_alert_key(alert_key: str) -> str | None:
 
 
 HOST_ALERT_PREFIX = "host "
+REVOKED_ACCESS_RUNBOOK_KEY = "host access revoked"
 _EXPIRED_UNMANAGED_ADVICE = (
     "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
     "discovery if no client depends on it."

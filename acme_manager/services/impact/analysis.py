@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from datetime import datetime
 
@@ -25,7 +25,13 @@ from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.impact.effects import EFFECTS, Notice, get_outages
+from acme_manager.services.impact.effects import (
+    EFFECTS,
+    REVOKED_UNTIL_NEXT_RUN,
+    REVOKED_WITHOUT_TOKEN,
+    Notice,
+    get_outages,
+)
 from acme_manager.services.impact.holders import UNKNOWN_SERIAL, Holder, HolderFinder
 from acme_manager.services.impact.model import (
     AffectedRecords,
@@ -68,7 +74,11 @@ class ImpactAnalyzer:
         return impact
 
     async def analyze_certificates(
-        self, certificates: Sequence[Certificate], action: ImpactAction, access: CertificateAccessFilter
+        self,
+        certificates: Sequence[Certificate],
+        action: ImpactAction,
+        access: CertificateAccessFilter,
+        revoked_token_ids: AbstractSet[str] = frozenset(),
     ) -> list[Impact]:
         """Return the impact on each certificate. Warnings name only the other certificates that `access` covers."""
         warning_lists: list[list[str]] = [[] for _ in certificates]
@@ -79,7 +89,7 @@ class ImpactAnalyzer:
         for certificate, warnings in zip(certificates, warning_lists, strict=True):
             if action is ImpactAction.REPLACE:
                 warnings.extend(await self.side_effects.describe_key_replacement([certificate]))
-            dependents = await self.list_dependents(certificate, action)
+            dependents = await self.list_dependents(certificate, action, revoked_token_ids)
             records = await self.list_affected_records(
                 ObjectKind.CERTIFICATE, [certificate.key], action, has_names=access.covers(OwnerData(certificate.owner))
             )
@@ -242,8 +252,20 @@ class ImpactAnalyzer:
                     holder.installs_new_versions if action is ImpactAction.REPLACE else holder.orders_again
                 )
                 can_recover = gets_new_version and revoked_token_ids.isdisjoint(holder.token_ids)
-                dependents.append(holder.predict(outage, now, can_recover=can_recover))
+                if outage.is_immediate and self._is_host_without_token(holder, revoked_token_ids):
+                    dependents.append(holder.predict(REVOKED_WITHOUT_TOKEN, now))
+                elif action is ImpactAction.REPLACE and can_recover and not holder.is_connected:
+                    dependents.append(holder.predict(REVOKED_UNTIL_NEXT_RUN, now))
+                else:
+                    dependents.append(holder.predict(outage, now, can_recover=can_recover))
         return dependents
+
+    def _is_host_without_token(self, holder: Holder, revoked_token_ids: AbstractSet[str]) -> bool:
+        if holder.kind is not DependentKind.HOST or not holder.token_ids:
+            return False
+        return not any(
+            self.deps.state.tokens.get(token_id) for token_id in holder.token_ids if token_id not in revoked_token_ids
+        )
 
     async def list_version_dependents(
         self, certificate: Certificate, is_affected: VersionFilter, action: ImpactAction
@@ -299,10 +321,21 @@ class ImpactAnalyzer:
                 names.add(holder.name)
         return sorted(names)
 
-    async def analyze_tokens(self, tokens: Sequence[Token], action: ImpactAction) -> list[Impact]:
-        """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive."""
+    async def analyze_tokens(
+        self, tokens: Sequence[Token], action: ImpactAction, combined_with: Sequence[Impact] = ()
+    ) -> list[Impact]:
+        """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive.
+
+        The outages in `combined_with`, the impacts of the rest of the action, replace those of the same dependents.
+        """
+        outages = {
+            dependent.key: dependent
+            async for impact in CooperativeIterator(combined_with)
+            for dependent in impact.dependents
+            if dependent.outage_at
+        }
         return [
-            await self.analyze_loss_of_tokens("token", token.id, [token], action)
+            await self.analyze_loss_of_tokens("token", token.id, [token], action, known_outages=outages)
             async for token in CooperativeIterator(tokens)
         ]
 
@@ -340,10 +373,13 @@ class ImpactAnalyzer:
         tokens: Sequence[Token],
         action: ImpactAction = ImpactAction.REVOKE,
         records: Sequence[AffectedRecords] = (),
+        known_outages: Mapping[tuple[str, ...], Dependent] | None = None,
     ) -> Impact:
         """Return the combined impact of an action on the tokens of one object, such as a host."""
         token_ids = sorted(token.id for token in tokens)
         dependents = await self.token_users.list_dependents(tokens, action)
+        if known_outages:
+            dependents = [known_outages.get(dependent.key, dependent) for dependent in dependents]
         token_records = await self.list_affected_records(ObjectKind.TOKEN, token_ids, action)
         return self.summarize(kind, object_id, dependents, tokens=token_ids, records=[*records, *token_records])
 

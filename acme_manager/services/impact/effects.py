@@ -99,6 +99,15 @@ TEAM_LEFTOVERS: Mapping[Relation, str] = {
 """The nouns for the dependents that pass to the next team with a deleted team's name."""
 
 _REVOKED = Outage("It keeps the revoked certificate, which peers refuse if they check revocation.", is_immediate=True)
+REVOKED_WITHOUT_TOKEN = Outage(
+    "The host keeps the revoked certificate, because its agent has no valid token to get a new certificate. "
+    "To end the outage, run a new install command on the host.",
+    is_immediate=True,
+)
+REVOKED_UNTIL_NEXT_RUN = Outage(
+    "The agent is not known to be connected, so the host keeps the revoked certificate until the agent's next run.",
+    is_immediate=True,
+)
 _REVOKED_AT_ENDPOINT = Outage(
     "The endpoint serves the revoked certificate until a new certificate is deployed there.", is_immediate=True
 )
@@ -143,7 +152,11 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
             _REVOKE: attrs.evolve(
                 _REVOKED, recovery="The agent will request a new certificate, with a new key, while its token is valid."
             ),
-            _REPLACE: attrs.evolve(_REVOKED, recovery="The agent installs the new certificate."),
+            _REPLACE: attrs.evolve(
+                _REVOKED,
+                recovery="The host has the revoked certificate until its agent installs the new certificate, usually "
+                "within seconds.",
+            ),
         },
         Relation.ACME_CLIENT_HAS_CERTIFICATE: {
             **_LOST_VERSION,

@@ -53,6 +53,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     - `requested_name`: the only name that an endpoint needs; empty for other holders.
     - `token_ids`: the tokens with which a host has reported, or an API client has downloaded.
     - `installs_new_versions`: it is online, and gets a new version without anybody's help.
+    - `is_connected`: its agent keeps an event stream open, and so learns of a new version immediately.
     - `follows_rename`: its agent finds the certificate under another name, and its token keeps the access.
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
     - `is_manual_copy`: a person has downloaded the files, so a new version changes nothing before their expiry.
@@ -67,6 +68,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     requested_name: str = ""
     token_ids: Sequence[str] = ()
     installs_new_versions: bool = False
+    is_connected: bool = False
     follows_rename: bool = False
     orders_again: bool = False
     is_manual_copy: bool = False
@@ -220,6 +222,7 @@ class HolderFinder:
             versions=versions,
             token_ids=host.senders,
             installs_new_versions=is_online and can_read and versions.keys() == {normalize_serial(certificate.serial)},
+            is_connected=host.keeps_stream and not host.disconnected_at,
             follows_rename=installed.only_installs and can_read_renamed,
             orders_again=is_online and installed.listed and self._can_request_again(tokens, certificate),
         )

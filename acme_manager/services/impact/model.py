@@ -65,6 +65,11 @@ class Dependent(msgspec.Struct, frozen=True, kw_only=True):
     outage_at: datetime | None
 
     @property
+    def key(self) -> tuple[str, ...]:
+        """The values that identify the dependent in several impacts."""
+        return self.kind, self.owner, self.name, self.certificate, self.service
+
+    @property
     def label(self) -> str:
         """The name with the service, such as `web1 (localhost:443)`."""
         return f"{self.name} ({self.service})" if self.service else self.name

@@ -39,6 +39,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         if viewer.can_manage_tokens(certificate.owner)
         else ()
     )
+    holdings = current_services().activity.reports.list_holdings(certificate)
     return await render_certificate_form(
         "certificates/replace_key.html",
         viewer,
@@ -47,12 +48,9 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         form=form,
         certificate=certificate,
         key_generator=determine_who_generates_key(certificate),
-        agent_hosts=[
-            host.report.host
-            for host, installed in current_services().activity.reports.list_holdings(certificate)
-            if installed.listed
-        ],
+        agent_hosts=[host.report.host for host, installed in holdings if installed.listed],
         key_readers=readers,
+        host_token_ids={token_id for host, _ in holdings for token_id in host.senders},
         impact=await current_services().impact.analyze_certificate(
             certificate, ImpactAction.REPLACE, viewer.read_access
         ),

@@ -234,7 +234,7 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
     if not tokens or not all(viewer.can_manage_tokens(token.username) for token in tokens):
         raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
     form.require_typed_confirmation(form["host"] or tokens[0].username)
-    await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id)
+    await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id, dismiss_hosts=True)
     request.audit_action = None  # each revoked token already has its own audit entry
     return redirect_to("hosts", flash="host-removed")
 

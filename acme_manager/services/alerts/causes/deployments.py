@@ -119,6 +119,8 @@ class DeploymentCauses:
         return problem.key if served is not None and _is_same_serial(served.serial, serial) else ""
 
     def _find_deployment_cause(self, host: HostStatus, certificate_key: str) -> str:
+        if host.is_token_revoked:  # starting or repairing the agent would not help
+            return ""
         if not (host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates):
             return ""
         deployment = self._get_deployment(host, certificate_key)

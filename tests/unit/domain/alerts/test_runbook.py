@@ -63,6 +63,7 @@ UNTESTED = {
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
     "renewal paused": "tests/unit/services/renewal/test_pause.py follows the advice",
     "manual renewal": "tests/unit/services/imports/test_reminders.py follows the advice",
+    "host access revoked": "tests/unit/admin_cli/test_key_replacement_outage.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
 }
 
