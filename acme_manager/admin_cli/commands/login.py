@@ -6,6 +6,7 @@ import base64
 import os
 import re
 from contextlib import closing
+from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -31,6 +32,7 @@ from acme_manager.no_proxy import is_local_host
 
 _OVERRIDING_VARIABLES = (CONTEXT_VARIABLE, "ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
 _INVITATION_PATH = "/ui/invitation?code="
+_PROBE_TIMEOUT_SECONDS = 10.0
 _FILE = click.Path(readable=False)
 
 
@@ -119,17 +121,42 @@ def _accept_invitation(session: Session, context: Context, link: str) -> str:
 
 
 def _resolve_server_urls(url_list: str) -> tuple[str, ...]:
-    """Parse the URLs. Hosts without a scheme and port get the server's default port, if only that port is open."""
+    """Parse the URLs. Hosts without a scheme and port get the default port, unless port 443 has the server."""
     if _INVITATION_PATH in url_list:
         raise InvalidInput(
             "an invitation link is a secret, and other users can see the arguments of a command",
             f"Run 'acme-manager login {url_list.partition(_INVITATION_PATH)[0]}', and paste the link as the secret.",
         )
     urls = parse_server_urls(url_list, "URL")
-    if re.search("[:/]", url_list) or any(map(_accepts_connection, urls)):
+    if re.search("[:/]", url_list):
+        return urls
+    open_url = next(filter(_accepts_connection, urls), None)
+    if open_url and not _is_other_website(open_url):
         return urls
     urls_with_port = tuple(f"{url}:{DEFAULT_SERVER_PORT}" for url in urls)
-    return urls_with_port if any(map(_accepts_connection, urls_with_port)) else urls
+    if any(map(_accepts_connection, urls_with_port)):
+        return urls_with_port
+    if open_url:
+        raise NoAccess(
+            f"{open_url} has no ACME Manager API, and port {DEFAULT_SERVER_PORT} accepts no HTTPS connection",
+            "Check that the server is running. Use the full address of the web UI, without /ui/.",
+        )
+    return urls
+
+
+def _is_other_website(url: str) -> bool:
+    """Return True if an anonymous API request gets a page, a redirect or 404, where ACME Manager answers 401.
+
+    Other errors prove nothing: a proxy in front of the server may require a client certificate.
+    """
+    try:
+        with (
+            closing(Connection(url, Context((url,)), verify=False)) as connection,
+            connection.send("GET", "/api/v1/whoami", {}, None, _PROBE_TIMEOUT_SECONDS) as response,
+        ):
+            return response.status < 400 or response.status == 404
+    except (NoAccess, OSError, HTTPException):
+        return False
 
 
 def _accepts_connection(url: str) -> bool:

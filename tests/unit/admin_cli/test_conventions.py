@@ -10,6 +10,7 @@ from unittest import mock
 import attrs
 import click
 import pytest
+import trio
 from msgspec.structs import replace
 
 from acme_manager.admin_cli import completion
@@ -198,12 +199,22 @@ async def test_variable_selects_the_context(tmp_path):
     [
         ("acme.test", ["https://acme.test:8989"], "https://acme.test:8989"),
         ("acme.test", ["https://acme.test", "https://acme.test:8989"], "https://acme.test"),
+        ("nginx.test", ["https://nginx.test", "https://nginx.test:8989"], "https://nginx.test:8989"),
         ("https://acme.test", ["https://acme.test:8989"], "https://acme.test"),
     ],
 )
 async def test_login_tries_the_default_port_only_for_a_bare_host(monkeypatch, typed, listening, expected):
     connect = mock.Mock(side_effect=NoAccess("refused"))
     monkeypatch.setattr(login, "_accepts_connection", listening.__contains__)
+    monkeypatch.setattr(login, "_is_other_website", lambda url: "nginx" in url)
     monkeypatch.setattr(login, "Connection", connect)
     await run_cli("login", typed)
     assert connect.call_args.args[0] == expected
+
+
+async def test_login_reads_no_secret_for_another_website(monkeypatch):
+    async with open_cli() as cli:
+        assert not await trio.to_thread.run_sync(login._is_other_website, cli.url)
+        monkeypatch.setattr(login, "parse_server_urls", lambda *_: (f"{cli.url}/blog",))
+        monkeypatch.setattr(login, "_accepts_connection", lambda url: url.endswith("/blog"))
+        assert "port 8989 accepts no" in (await run_cli("login", "localhost")).stderr
