@@ -24,6 +24,9 @@ def read_input_file(name: str) -> bytes:
     """Return the content of a file, or of standard input if the name is `-`. Raises InvalidInput."""
     try:
         if name == STANDARD_STREAM:
+            if sys.stdin.isatty():
+                end_key = "Ctrl+Z and Enter" if os.name == "nt" else "Ctrl+D"
+                click.echo(f"Paste the content, and then press {end_key} on a new line.", err=True)
             content = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
         else:
             with Path(name).open("rb") as file:

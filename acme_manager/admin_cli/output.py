@@ -146,7 +146,7 @@ def confirm(question: str, *, yes: bool) -> None:
 
 def read_secret(label: str, file_name: str | None, option: str, *, repeat: bool = False) -> str:
     """Return a secret from the file that `option` names, or else from a hidden prompt or standard input."""
-    if file_name is not None:
+    if file_name is not None and not (file_name == STANDARD_STREAM and can_prompt()):
         return read_secret_file(file_name)
     if can_prompt():
         return trim_secret(click.prompt(label, hide_input=True, confirmation_prompt=repeat, err=True))

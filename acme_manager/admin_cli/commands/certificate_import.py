@@ -27,7 +27,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.durations import convert_day_range
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
-from acme_manager.admin_cli.files import read_input_file, read_secret_file
+from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import is_noteworthy
 from acme_manager.admin_cli.object_names import format_id, format_owner, split_owner
 from acme_manager.admin_cli.options import KEY_TYPES, limit_option, list_option, normalize_key_type, omit_unset
@@ -123,7 +123,7 @@ def import_certificate(
         **omit_unset(settings),
         "labels": ",".join(settings["labels"] or ()),
         "files": [{"name": name, "base64": base64.b64encode(read_input_file(name)).decode()} for name in file_names],
-        "password": read_secret_file(password_file) if password_file else "",
+        "password": read_secret("Password of the file", password_file, "--password-file") if password_file else "",
     }
     if allow_in_use:  # an older server refuses the field
         body["allow_in_use"] = True

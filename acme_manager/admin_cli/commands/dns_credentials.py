@@ -12,9 +12,17 @@ from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.stored_settings import SettingsCollection, force_option, no_test_option
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options, describe_changes, request_impacts
 from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import read_multiline_secret
+from acme_manager.admin_cli.files import STANDARD_STREAM, read_multiline_secret
 from acme_manager.admin_cli.options import combine_options, edit_domains, list_option
-from acme_manager.admin_cli.output import Colored, Columns, can_prompt, print_fields, print_note, print_section
+from acme_manager.admin_cli.output import (
+    Colored,
+    Columns,
+    can_prompt,
+    print_fields,
+    print_note,
+    print_section,
+    read_secret,
+)
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import escape_control_characters, format_command, format_relative_time
 
@@ -196,9 +204,16 @@ def update_credentials(session: Session, /, name: str, clear: str | None, no_tes
 
     A change of the provider's address needs the secrets again. A change of the scope needs confirmation if it
     takes the credentials away from a certificate. New secrets and other fields are saved only if they pass the test.
+
+    On a terminal, the command asks for new secrets if no option changes a setting.
     """
     current = CREDENTIALS.fetch_editable(session, name)
-    fields = _read_fields(_fetch_provider(session, current["provider"]), options["values"], options["secret_files"])
+    provider = _fetch_provider(session, current["provider"])
+    fields = _read_fields(provider, options["values"], options["secret_files"])
+    if not (clear or session.is_dry_run or any(options.values())):
+        fields = _prompt_for_new_secrets(provider, current["secrets_set"])
+        if not fields:
+            print_note("The settings stay as they are. To replace a secret, add --secret-file FIELD=FILE.", "yellow")
     body = {
         "provider": current["provider"],
         "zones": edit_domains(options["zones"] or current["zones"], options["added_zones"], options["removed_zones"]),
@@ -232,7 +247,27 @@ def _read_fields(provider: JsonObject, values: Mapping[str, str], secret_files: 
                 f"{name} is a secret, and other users and the shell's history can see arguments",
                 f"Use {_format_option(fields[name])}.",
             )
-    return {**values, **{name: read_multiline_secret(file_name, name) for name, file_name in secret_files.items()}}
+    return {**values, **{name: _read_secret_field(fields[name], file_name) for name, file_name in secret_files.items()}}
+
+
+def _read_secret_field(field: JsonObject, file_name: str) -> str:
+    if file_name == STANDARD_STREAM and can_prompt() and not field["multiline"]:
+        return read_secret(escape_control_characters(field["label"]), file_name, "--secret-file")
+    return read_multiline_secret(file_name, field["name"])
+
+
+def _prompt_for_new_secrets(provider: JsonObject, stored_secrets: list[str]) -> dict[str, str]:
+    """Return the replacements that the user enters for stored secrets; nothing without a terminal."""
+    if not can_prompt():
+        return {}
+    secrets = {}
+    for field in provider["fields"]:
+        if field["name"] in stored_secrets and not field["multiline"]:
+            label = f"{escape_control_characters(field['label'])} (leave empty to keep)"
+            secret = click.prompt(label, default="", show_default=False, hide_input=True, err=True).strip()
+            if secret:
+                secrets[field["name"]] = secret
+    return secrets
 
 
 def _prompt_for_fields(fields: list[JsonObject]) -> dict[str, str]:

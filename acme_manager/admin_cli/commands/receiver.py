@@ -199,7 +199,9 @@ def _select_settings(fields: dict[str, Any]) -> JsonObject:
 def _read_secrets(receiver_type: str, options: dict[str, Any]) -> JsonObject:
     secrets = {"url": read_secret(_URL_PROMPTS[receiver_type], options["url_file"], "--url-file")}
     if options["signing_secret_file"] is not None:
-        secrets["signing_secret"] = read_secret_file(options["signing_secret_file"])
+        secrets["signing_secret"] = read_secret(
+            "Signing secret", options["signing_secret_file"], "--signing-secret-file"
+        )
     elif receiver_type == "webhook" and options["url_file"] not in {None, STANDARD_STREAM} and not can_prompt():
         with suppress(EmptySecret):  # a script can pipe the signing secret
             secrets["signing_secret"] = read_secret_file(STANDARD_STREAM)

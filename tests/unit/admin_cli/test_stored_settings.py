@@ -74,6 +74,16 @@ async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
     async with open_cli() as cli:
         await cli.run(f"{CREATE} --no-test")
         assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == SECRET
+        monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
+        for options, typed, expected in (
+            ("", "", SECRET),
+            ("--add-zone b.example", SECRET.swapcase(), SECRET),
+            ("", SECRET.swapcase(), SECRET.swapcase()),
+            (f"--secret-file {SECRET_FIELD}=-", SECRET, SECRET),
+        ):
+            monkeypatch.setattr(click, "prompt", mock.Mock(return_value=typed))
+            await cli.run(f"dns update lab --no-test {options}")
+            assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == expected
 
 
 async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
