@@ -75,7 +75,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Transferred a certificate to another owner", "certificate", "the new and the previous owner and name"
     ),
     RENAME_ACTION: AuditActionDescription(
-        "Changed the name or owner of a certificate", "certificate", "the new and the previous owner and name"
+        "Renamed or moved a certificate", "certificate", "the new and the previous owner and name"
     ),
     "certificate.restore": AuditActionDescription("Restored a deleted certificate", _CERTIFICATE),
     "certificate.share": AuditActionDescription(
