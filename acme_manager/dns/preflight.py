@@ -125,10 +125,17 @@ async def _check_providers_for_target(
     ]
 
 
-def _make_unusable_provider_finding(error: DnsFailed) -> PreflightResult:
-    ok = None if error.cause == "unavailable" else False
-    remedy = "fix the DNS provider's settings (needs administrator rights), or choose another dns_challenge"
-    return PreflightResult(check=DNS_01_TYPE, ok=ok, detail=str(error), remedy=remedy)
+def _make_unusable_provider_finding(error: DnsFailed, credentials: str) -> PreflightResult:
+    if error.cause == "unavailable":
+        remedy = "check the DNS provider's address, and that the server can reach the provider"
+        return PreflightResult(check=DNS_01_TYPE, ok=None, detail=str(error), remedy=remedy)
+    if credentials:
+        remedy = f"correct the DNS credentials '{credentials}' on the DNS providers page (needs administrator rights)"
+    else:
+        remedy = "correct the DNS provider's settings in the server's configuration (needs administrator rights)"
+    return PreflightResult(
+        check=DNS_01_TYPE, ok=False, detail=str(error), remedy=remedy, failed_credentials=credentials
+    )
 
 
 async def _check_provider_hosts_zone(
@@ -137,7 +144,7 @@ async def _check_provider_hosts_zone(
     try:
         provider = await solver.get_provider_for_binding(binding, target)
     except DnsFailed as error:
-        return _make_unusable_provider_finding(error)
+        return _make_unusable_provider_finding(error, binding.credentials)
     zone = await factory.lookup.find_zone(target)
     missing = find_unregistered_domain(target, zone)
     if missing:
@@ -154,7 +161,7 @@ async def _check_provider_hosts_zone(
         hosted_zone = await provider.find_hosted_zone(target)
     except DnsFailed as error:
         if error.cause != "zone":
-            return _make_unusable_provider_finding(error)
+            return _make_unusable_provider_finding(error, binding.credentials)
         remedy = format_unhosted_zone_advice(name, zone)
         return PreflightResult(check=DNS_01_TYPE, ok=False, detail=f"{location}, but {error}", remedy=remedy)
     if hosted_zone != zone:

@@ -250,6 +250,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
 
     `remedy` is the advice after a failure. `record` is a DNS record that would fix it, as a line of a zone file.
     `zone_without_credentials` is the zone for which an administrator must add DNS credentials.
+    `failed_credentials` names the DNS credentials that an administrator must correct.
     """
 
     check: str
@@ -258,6 +259,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str = ""
     record: str = ""
     zone_without_credentials: str = ""
+    failed_credentials: str = ""
 
 
 def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> list[PreflightResult]:

@@ -20,6 +20,7 @@ from acme_manager.errors import AcmeManagerError
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.choices import IssuerChoice, RequestFormChoices
+from acme_manager.services.preflight.check import DnsFaults
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.private_ca.purposes import CertificatePurpose, read_role_purposes
 from acme_manager.util.concurrency import map_concurrently
@@ -93,11 +94,11 @@ async def complete_request(
     return attrs.evolve(params, dns_challenge=provider), notes
 
 
-async def find_order_blockers(caller: Token, params: CertificateParams) -> list[PreflightResult]:
-    """Return why the CA would refuse a new request. An invalid request has no blockers: it fails before the order."""
+async def find_order_faults(caller: Token, params: CertificateParams) -> DnsFaults:
+    """Return the DNS faults of a new request. An invalid request is not checked: it fails before the order."""
     if not await _is_valid(caller, params):
-        return []
-    return await current_services().preflight.find_blockers(caller, params)
+        return DnsFaults()
+    return await current_services().preflight.find_dns_faults(caller, params)
 
 
 async def _is_valid(caller: Token, params: CertificateParams) -> bool:

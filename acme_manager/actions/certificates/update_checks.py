@@ -9,6 +9,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import AcmeManagerError
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.preflight.check import DnsFaults
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 
 
@@ -27,18 +28,16 @@ async def check_update(
     return [result for result in results if not (result.check == "certificate" and result.ok)]
 
 
-async def find_update_blockers(
-    caller: Token, params: CertificateParams, current: Certificate | None = None
-) -> list[PreflightResult]:
-    """Like `check_update`, but return only why the CA would refuse the order."""
+async def find_update_faults(caller: Token, params: CertificateParams, current: Certificate | None = None) -> DnsFaults:
+    """Like `check_update`, but return only the DNS faults."""
     ordered = await _plan_order(caller, params, current)
     if ordered is None:
-        return []
+        return DnsFaults()
     try:
         current_services().certificates.actions.authorization.authorize_certificate(caller, ordered)
     except AcmeManagerError:
-        return []  # the edit is refused, or waits for an approval
-    return await current_services().preflight.find_blockers(caller, attrs.evolve(params, move_to=ordered.moved_to))
+        return DnsFaults()  # the edit is refused, or waits for an approval
+    return await current_services().preflight.find_dns_faults(caller, attrs.evolve(params, move_to=ordered.moved_to))
 
 
 async def _plan_order(caller: Token, params: CertificateParams, current: Certificate | None) -> Certificate | None:

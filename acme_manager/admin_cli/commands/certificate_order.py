@@ -175,6 +175,7 @@ def request_certificate(
             print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
     if dry_run:
         return _check_request(session, client, owner, body)
+    _warn_about_risks(prepared)
     _report_blockers(prepared.get("blockers", []), stop=can_prompt() and not skip_checks)
     if prepared.get("warnings") and can_prompt():
         confirm("Order another certificate?", yes=skip_checks)
@@ -598,7 +599,15 @@ def _check_update(session: Session, reference: CertificateRef, body: JsonObject)
         # An older server, or a read-only caller, can still show the changes.
         print_note(f"Warning: the server did not run the preflight checks: {error.message}", "yellow")
         return []
-    return list(response.json()["findings"])
+    report = response.json()
+    _warn_about_risks(report)
+    return list(report["findings"])
+
+
+def _warn_about_risks(report: JsonObject) -> None:
+    for risk in report.get("risks", ()):
+        print_note(f"Warning: {risk['detail']}", "yellow")
+        print_note(f"Fix: {adapt_advice_to_terminal(risk['remedy'])}")
 
 
 def _reject_dry_run_without_checks(*, dry_run: bool, skip_checks: bool) -> None:

@@ -26,8 +26,8 @@ from acme_manager.actions.certificates.listing import (
     encode_certificate_metadata,
 )
 from acme_manager.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
-from acme_manager.actions.certificates.request_defaults import complete_request, find_order_blockers
-from acme_manager.actions.certificates.update_checks import check_update, find_update_blockers
+from acme_manager.actions.certificates.request_defaults import complete_request, find_order_faults
+from acme_manager.actions.certificates.update_checks import check_update, find_update_faults
 from acme_manager.api.access.queued_requests import (
     QueuedRequestResponse,
     QueueQuery,
@@ -761,11 +761,7 @@ async def check_certificate() -> Response:
 
 def _build_check_report(findings: Sequence[PreflightResult]) -> Response:
     ok = all(finding.ok is not False for finding in findings)
-    return json_response(
-        PreflightReportResponse(
-            ok=ok, findings=[build_struct_from_attributes(PreflightCheckResponse, finding) for finding in findings]
-        )
-    )
+    return json_response(PreflightReportResponse(ok=ok, findings=_convert_results(findings)))
 
 
 @check_routes.post("/update/check")
@@ -784,13 +780,23 @@ async def check_certificate_update() -> Response:
     status is 200 even if these checks fail: see `ok` in the response. Requires the scope `update`.
     """
     _, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
-    run_checks = find_update_blockers if params.blockers_only else check_update
     current = None
     if params.moved_from:
         current = current_services().certificates.actions.get_for_change(
             CertificateId.from_key(params.moved_from), caller
         )
-    return _build_check_report(await run_checks(caller, params, current))
+    if not params.blockers_only:
+        return _build_check_report(await check_update(caller, params, current))
+    faults = await find_update_faults(caller, params, current)
+    return json_response(
+        PreflightReportResponse(
+            ok=not faults.blockers, findings=_convert_results(faults.blockers), risks=_convert_results(faults.risks)
+        )
+    )
+
+
+def _convert_results(results: Sequence[PreflightResult]) -> list[PreflightCheckResponse]:
+    return [build_struct_from_attributes(PreflightCheckResponse, result) for result in results]
 
 
 @check_routes.post("/prepare")
@@ -810,13 +816,14 @@ async def prepare_certificate_request() -> Response:
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
     reject_move_outside_update(params)
     params, notes = await complete_request(viewer, caller, params)
-    blockers = await find_order_blockers(caller, params)
+    faults = await find_order_faults(caller, params)
     return json_response(
         PreparedRequestResponse(
             issuer=params.issuer,
             dns_challenge=params.dns_challenge,
             notes=[note.detail for note in notes],
             warnings=await list_duplicate_warnings(viewer, caller, params),
-            blockers=[build_struct_from_attributes(PreflightCheckResponse, blocker) for blocker in blockers],
+            blockers=_convert_results(faults.blockers),
+            risks=_convert_results(faults.risks),
         )
     )

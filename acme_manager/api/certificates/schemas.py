@@ -109,17 +109,21 @@ class PreflightCheckResponse(PreflightResult, frozen=True, kw_only=True, omit_de
 
 
 class PreflightReportResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The results of all preflight checks of a certificate request. `ok` is false if any check failed."""
+    """The results of all preflight checks of a certificate request. `ok` is false if any check failed.
+
+    With `blockers_only`, `risks` lists the DNS faults that don't stop the order.
+    """
 
     ok: bool
     findings: list[PreflightCheckResponse]
+    risks: list[PreflightCheckResponse] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The `issuer` and `dns_challenge` for a request, which are empty if the server has made no choice.
 
     `notes` explain the choices. `blockers` are the DNS faults that would make the CA refuse the order. `warnings`
-    name the certificates that already cover the requested names.
+    name the certificates that already cover the requested names. `risks` are DNS faults that don't stop the order.
     """
 
     issuer: str
@@ -127,6 +131,7 @@ class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]
     warnings: list[str]
     blockers: list[PreflightCheckResponse]
+    risks: list[PreflightCheckResponse]
 
 
 _REVOCATION_REASON_SCHEMA = {

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import AUTO
-from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_name
+from acme_manager.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX
@@ -156,6 +156,14 @@ NamedCheck = tuple[str, Callable[[], Awaitable[Sequence[PreflightResult]]]]
 """A check's name, and the function that runs the check."""
 
 
+@attrs.frozen(kw_only=True)
+class DnsFaults:
+    """`blockers` make the CA refuse an order. `risks` don't stop the order, but may fail it or disrupt a site."""
+
+    blockers: Sequence[PreflightResult] = ()
+    risks: Sequence[PreflightResult] = ()
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class PreflightChecker:
     """Checks a certificate request without placing an order. Works on any node."""
@@ -211,20 +219,23 @@ class PreflightChecker:
         results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
         return [*check_names_valid(request), *(result for results in results_by_check for result in results)]
 
-    async def find_blockers(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
-        """Return the DNS faults that make the CA refuse a valid and authorized request.
+    async def find_dns_faults(self, caller: Token, params: CertificateParams) -> DnsFaults:
+        """Return the DNS faults of a valid and authorized request.
 
         Port 80 is not probed, because the CA takes another network path.
         """
         request = PreflightRequest.from_params(caller, params).at_ordering_issuer()
         config = self.deps.context.settings.issuers.get(request.params.issuer)
         if config is None or self.deps.issuers.is_private_ca(request.params.issuer):
-            return []
+            return DnsFaults()
         checks = {"challenge", DNS_PERSIST_01_TYPE, "dnssec"}
         if not config.fallback:  # the CAA records may allow a fallback CA
             checks.add("caa")
         results = await self._run_order_checks(request, checks, may_probe=False)
-        return [result for result in results if result.ok is False]
+        return DnsFaults(
+            blockers=[result for result in results if result.ok is False],
+            risks=[result for result in results if result.check == DNS_01_TYPE and result.ok is None and result.remedy],
+        )
 
     async def prefers_dns_challenge(self, caller: Token, params: CertificateParams) -> bool:
         """Return True if DNS credentials can validate an authorized request whose HTTP challenge is unreachable."""
@@ -236,7 +247,8 @@ class PreflightChecker:
         # A check that passed or could not run has no remedy. The CA follows a redirect, unlike the probe.
         if not any(result.remedy and EXTERNAL_REDIRECT not in result.detail for result in results):
             return False
-        return not await self.find_blockers(caller, attrs.evolve(params, dns_challenge=AUTO))
+        faults = await self.find_dns_faults(caller, attrs.evolve(params, dns_challenge=AUTO))
+        return not faults.blockers
 
     async def _run_order_checks(
         self, request: PreflightRequest, names: set[str], *, may_probe: bool

@@ -28,10 +28,10 @@ from acme_manager.actions.certificates.request_defaults import (
     can_choose_issuer_by_name,
     choose_wildcard_challenge,
     complete_request,
-    find_order_blockers,
+    find_order_faults,
     group_issuers_by_purpose,
 )
-from acme_manager.actions.certificates.update_checks import find_update_blockers
+from acme_manager.actions.certificates.update_checks import find_update_faults
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -103,6 +103,8 @@ _MAX_LISTED_HOSTS = 50  # on the page that confirms a revocation or deletion
 class OrderBlocked(ConfirmationRequired):
     """Preflight checks show that the CA would refuse an order."""
 
+    heading = "The CA would refuse this order"
+
     def __init__(self, blockers: Sequence[PreflightResult]) -> None:
         super().__init__(f"nothing was ordered, because a check failed: {blockers[0].detail}")
         self.blockers = blockers
@@ -146,7 +148,7 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     caller = viewer.get_acting_token(owner)
     params = parse_certificate_form(form)
     purpose = parse_approval_purpose(form)
-    blockers = [] if form.is_checked("skip_checks") else await find_order_blockers(caller, params)
+    blockers = [] if form.is_checked("skip_checks") else (await find_order_faults(caller, params)).blockers
     if blockers:
         raise OrderBlocked(blockers)
     try:
@@ -405,9 +407,10 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
         raise InvalidRequest("save the changes that need a new certificate first, and then remove the name", "new_name")
     if reissue_fields or is_renamed:
         impact = await _analyze_update(viewer, certificate, params)
-        blockers = [] if form.is_checked("skip_checks") else await find_update_blockers(caller, params, certificate)
-        if blockers:
-            raise OrderBlocked(blockers)
+        if not form.is_checked("skip_checks"):
+            faults = await find_update_faults(caller, params, certificate)
+            if faults.blockers:
+                raise OrderBlocked(faults.blockers)
         require_confirmed_impact(form, impact)
     if not is_renamed:
         return await _begin_update(viewer, form, certificate, params, reissue_fields)

@@ -178,6 +178,8 @@ async def render_error_page(failure: BaseException, problem_document: Response) 
 class ConfirmationRequired(InputRejected):
     """A valid form must be submitted a second time. Pages show this error as a warning."""
 
+    heading = "Confirm this change"
+
 
 def format_error_for_template(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
@@ -188,7 +190,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
         title = "This server is starting"
         remedy = "Try again in a few seconds."
     if isinstance(error, ConfirmationRequired):
-        title = "Confirm this change"
+        title = error.heading
     has_public_message = isinstance(error, AcmeManagerError) and str(error)
     validation_errors = error.validation_errors if isinstance(error, InvalidRequest) else ()
     detail = (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import attrs
 import pytest
@@ -12,6 +13,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.config.model import DnsCredentials
 from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.errors import DnsFailed
 from acme_manager.http01 import reachability
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.dns import MemoryLookup
@@ -97,6 +99,39 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
             assert await order_server_certificate(site.api) == expected
 
 
+async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
+    get_provider = mock.AsyncMock(return_value=object())
+    monkeypatch.setattr("acme_manager.dns.solver.Dns01Solver.get_provider_for_binding", get_provider)
+    monkeypatch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
+    async with open_site() as site:
+        credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org",))}
+        site.configure(dns_credentials=credentials)
+        dns = site.api.services.preflight.dns
+        monkeypatch.setattr(dns, "_credentials", credentials)
+        wildcard_answers = {f"{name} A": ["127.0.0.1"] for name in (DOMAIN, f"_.{DOMAIN}", "_.example.org")}
+        dns.lookup = MemoryLookup(wildcard_answers, ["example.org"])
+        for command in (f"request {DOMAIN} --dns-challenge auto", f"update {DOMAIN} --key-type ec384"):
+            output = await site.run(f"certificate {command}")
+            assert "copy the wildcard's DNS records" in output
+            assert "write access" not in output
+
+        get_provider.side_effect = DnsFailed("the secret was rejected", cause="credentials")
+        assert "'org' with 'acme-manager dns update'" in await site.run(f"certificate renew {DOMAIN} --dry-run", 4)
+        browser = await administrator(site.api)
+        page = await browser.get(EDIT_PAGE.replace("-update", ""))
+        page = await browser.submit(page.form("certificate-renew-check"))
+        assert page.id("preflight").all("a", href="dns")
+
+
+async def test_deleted_certificates_omit_the_only_owner():
+    async with open_site() as site:
+        await site.request("cli", DOMAIN)
+        await site.run(f"certificate delete {DOMAIN} --yes")
+        page = await (await administrator(site.api)).get("certificates-deleted")
+        assert DOMAIN in page.text
+        assert "default/" not in page.text
+
+
 async def order_server_certificate(api):
     """Return the DNS challenge that the server chooses for its own certificate."""
     tracker = ManagedServerCertificate(
@@ -172,6 +207,7 @@ async def test_form_orders_a_name_without_address_only_after_confirmation():
         await site.api.settle()
         assert not site.api.world.ca.placed
         assert "neither an A nor an AAAA" in page.id("preflight").text
+        assert "The CA would refuse this order" in page.said
         assert (await browser.submit(page.form("certificate-request"), skip_checks="on")).goes_to
 
 
