@@ -81,6 +81,7 @@ class _ChainWalk:
     segment: int
     digest: str
     is_unbroken: bool = True
+    _download_positions: dict[tuple[str, ...], int] = attrs.field(factory=dict, init=False)  # in `scan.events`
 
     @property
     def is_full(self) -> bool:
@@ -93,11 +94,25 @@ class _ChainWalk:
         if not self.fits(page):
             self.is_unbroken = False
         events = [event for event in page.events if event.segment >= self.first_segment]
-        self.scan.events += reversed(events)
+        for event in reversed(events):
+            if event.action == "key.download":
+                self._add_download(event)
+            else:
+                self.scan.events.append(event)
         if events and self.is_unbroken:
             self.scan.back_to = events[0].at
         self.segment = page.span.first - 1
         self.digest = page.before
+
+    def _add_download(self, event: AccessEvent) -> None:
+        """Keep only the earliest of equal downloads, because a review follows the transfers after a download."""
+        events = self.scan.events
+        download = (event.token_id, event.person, event.object, event.object_uid, event.key_sha256, event.sha256)
+        position = self._download_positions.setdefault(download, len(events))
+        if position == len(events):
+            events.append(event)
+        elif (event.at, event.number) < (events[position].at, events[position].number):
+            events[position] = event
 
 
 class AccessIndex:

@@ -9,6 +9,7 @@ import zlib
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
+import attrs
 import pytest
 import trio
 
@@ -208,3 +209,23 @@ async def test_verification_finds_a_changed_page(change, autojump_clock):
         current.storage.seed(path, (await current.storage.get(path)).value | change)
         (chain_break,) = (await current.audit.verify_hash_chain()).breaks
         assert path in chain_break.words
+
+
+@pytest.mark.parametrize("data_format", [29, 30])
+async def test_repeated_downloads_count_once_and_keep_the_earliest(data_format, autojump_clock, monkeypatch):
+    monkeypatch.setattr(access_index, "_MAX_SCAN_EVENTS", 6)
+    monkeypatch.setattr(access_index, "_READ_BATCH_SEGMENTS", 1)
+    async with indexing_leader(data_format=data_format) as current:
+        now = to_unix_milliseconds(current.clock.at)
+        download = AuditRecord(at=now, actor="token t", action="key.download", object="web/a", key_sha256="old")
+        others = [attrs.evolve(download, key_sha256="new"), attrs.evolve(download, actor="token u")]
+        repetitions = [attrs.evolve(download, at=now + offset) for offset in (1, 2, -5, 3, 4, 5, 6, 7)]
+        for entry in (*others, *repetitions):
+            current.audit.record_entry(entry)
+            await trio.sleep(4)
+    scan = access_index.AccessEventScan()
+    async with node(None, current.storage) as reader:
+        await reader.audit.scan_access_events(scan)
+    assert scan.is_complete
+    downloads = sorted((event.token_id, event.key_sha256, event.at) for event in scan.events if event.segment)
+    assert downloads == [("t", "new", now), ("t", "old", now - 5), ("u", "old", now)]
