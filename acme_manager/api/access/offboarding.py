@@ -325,7 +325,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         related_users=[user.name for user in review.related_users],
         unused_invitations=[user.name for user in review.unused_invitations],
         api_key_namesake=review.has_api_key_namesake,
-        person_unknown=review.history.person is not None and not review.is_person_known,
+        person_unknown=review.history.person is not None and review.history.is_complete and not review.is_person_known,
         changed_settings=[
             ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
         ],

@@ -128,7 +128,7 @@ class AccessReview:
 
     @property
     def is_person_known(self) -> bool:
-        """Whether the server has any record of the person. If not, the name is probably misspelled."""
+        """Whether the review has found any record of the person. An incomplete history may lack the only record."""
         credentials = self.credentials
         has_credentials = credentials.tokens or credentials.accounts or credentials.install_commands
         return self.history.has_person_acted or bool(has_credentials) or self.user is not None
@@ -220,7 +220,7 @@ class AccessReviewer:
         token = self.deps.state.tokens.get(token_id)
         tokens = [token] if token else []
         history = await read_access_history(self.audit)
-        if not tokens and token_id not in history.owner_by_token:
+        if history.is_complete and not tokens and token_id not in history.owner_by_token:
             raise NotFound(
                 "neither the server nor its audit log knows a token with this ID: check the ID, or review the team "
                 "that owned the token"
@@ -245,7 +245,7 @@ class AccessReviewer:
         token_ids.update(token_id for token_id, token_owner in history.owner_by_token.items() if token_owner == owner)
         review = await self._find_keys(credentials, history, token_ids, server_keys=everything, own_keys=everything)
         has_keys = review.downloadable_keys or review.own_keys or review.pending_csrs or review.deleted_certificates
-        if not tokens and not has_keys and self.deps.state.teams.get(owner) is None:
+        if history.is_complete and not tokens and not has_keys and self.deps.state.teams.get(owner) is None:
             raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
         return review
 

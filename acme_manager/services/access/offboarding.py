@@ -220,6 +220,12 @@ class Offboarding:
                     "user. Offboard the key's holder instead (--key-holder; in the API, 'api_key')",
                     "force",
                 )
+            if not review.history.is_complete:
+                raise InvalidRequest(
+                    "nothing was changed, because the search of the audit log was incomplete, and found no record of "
+                    f"'{person.name}'. If the name is right, set 'force'",
+                    "force",
+                )
             raise InvalidRequest(
                 f"nothing was changed, because the server has no record of '{person.name}'. Check the spelling against "
                 "the audit log. If the name is right, set 'force'",

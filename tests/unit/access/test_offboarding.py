@@ -22,6 +22,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.errors import AccessDenied, Conflict, LoginDenied, StorageUnavailable
 from acme_manager.services.access.access_history import AccessHistory
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
@@ -512,3 +513,18 @@ async def test_review_lists_a_team_whose_contact_the_person_has_changed():
         assert review["changed_settings"] == [{"kind": "Team", "name": TEAM}]
         await site.delete_team()
         assert (await site.administer("GET", "/access-review?user=ann"))["changed_settings"] == []
+
+
+async def test_incomplete_review_does_not_call_its_subject_unknown(monkeypatch):
+    async with open_site() as site:
+        monkeypatch.setattr(AuditLog, "scan_access_events", AsyncMock(side_effect=StorageUnavailable("sealed")))
+        for subject in ("user=zoe", "token=revoked", "team=deleted"):
+            review = await site.administer("GET", f"/access-review?{subject}")
+            assert (review["history_complete"], review["person_unknown"]) == (False, False)
+        status, refusal = await offboard(site, user="zoe")
+        assert status == 400
+        assert "search of the audit log was incomplete" in str(refusal)
+        browser = await administrator(site.api)
+        assert "Unconfirmed name" in (await browser.get("user-offboard?user=zoe")).text
+        for subject in ("token=revoked", "team=deleted"):
+            assert "not searched completely" in (await browser.get(f"access-review?{subject}")).text
