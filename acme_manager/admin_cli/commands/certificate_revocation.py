@@ -271,8 +271,8 @@ def revoke_certificate(
 def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None:
     """Delete a certificate, so that it is no longer renewed. The certificate is not revoked.
 
-    To pause renewals, delete the certificate, and later run 'acme-manager certificate restore'. The certificate can't
-    be downloaded meanwhile. 'acme-manager certificate list-deleted' shows how long it can be restored.
+    A deleted certificate can't be downloaded. 'acme-manager certificate list-deleted' shows how long it can be
+    restored. To stop only the renewals, run 'acme-manager certificate pause' instead.
     """
     reference = find_certificate(session.client, **selection)
     impacts = request_impacts(session, session.client, "delete", certificates=[reference.id])
