@@ -43,7 +43,7 @@ from acme_manager.errors import (
     Unavailable,
     WrongStorage,
 )
-from acme_manager.http_server.forwarding.held_requests import HeldRequestLimit, WriteGate
+from acme_manager.http_server.forwarding.held_requests import HeldRequestQueue, WriteGate
 from acme_manager.http_server.forwarding.leader_client import (
     HTTP_TIMEOUT,
     SwappableSslContext,
@@ -131,7 +131,8 @@ class LeaderForwarder:
         self.transport = httpx.AsyncHTTPTransport(verify=self._ssl_context, trust_env=False, limits=_CONNECTION_LIMITS)
         self._unpresented_certificate = b""  # expected from the leader, which presented a CA-signed one instead
         self._write_gate = WriteGate()
-        self._held_requests = HeldRequestLimit()
+        self._held_requests = HeldRequestQueue(cluster.wait_for_leader_change)
+        self._forwarded_writes = 0  # that a leader has responded to
 
     async def run_on_leader(
         self, request: ApiRequest, handler: Callable[[], Awaitable[Response]], is_ready_leader: Callable[[], bool]
@@ -163,7 +164,7 @@ class LeaderForwarder:
         started_at = trio.current_time()
         caller_timeout = _parse_deadline_header(request)
         hold_until = started_at + min(caller_timeout, self._get_timeouts().max_hold)
-        retry_until = math.inf  # set when an attempt fails
+        retry_until = math.inf  # set when an attempt fails and no election is expected
         while True:
             can_run_here = await self._wait_while_leading_without_writes(
                 is_ready_leader, hold_until, started_at + caller_timeout
@@ -176,6 +177,7 @@ class LeaderForwarder:
                 return await self._run_locally(handler, started_at + caller_timeout)
             if HOP_HEADER in request.headers:
                 return self._refuse_second_hop(request)
+            has_state_changed = self._watch_state(is_ready_leader)
             request.attempts_with_possible_effect += 1
             try:
                 response = await self._forward_to_leader(
@@ -195,8 +197,10 @@ class LeaderForwarder:
                         reason=error,
                     )
                     raise
-                await self._hold_until_next_attempt()
+                with trio.move_on_at(min(retry_until, hold_until)):
+                    await self._held_requests.hold(has_state_changed, self._get_timeouts().retry_delay)
             else:
+                self._forwarded_writes += 1
                 await self._wait_for_replication(request, response.headers.get(STAMP_HEADER))
                 return response
 
@@ -205,34 +209,55 @@ class LeaderForwarder:
     ) -> bool:
         """Hold a write at the start and the end of this node's term. Return True if this node can run the write now."""
         while self._cluster.is_leader():
+            has_state_changed = self._watch_state(is_ready_leader)
             if self._is_about_to_stop_leading():  # a write that starts now could be cancelled halfway
                 with trio.fail_at(deadline):
-                    await self._hold_until_next_attempt()
+                    await self._held_requests.hold(has_state_changed, self._get_timeouts().retry_delay)
             elif is_ready_leader():
                 return True
             else:
-                await self._hold_while_taking_over(hold_until)
+                await self._hold_while_taking_over(has_state_changed, hold_until)
         return False
 
     def _is_about_to_stop_leading(self) -> bool:
         """Return True during a handover, and while the leader's heartbeat in storage is overdue. Both end soon."""
         return self._cluster.is_leader() and (not self._write_gate.is_open or self._cluster.is_leadership_expiring())
 
-    async def _hold_while_taking_over(self, hold_until: float) -> None:
-        """Wait briefly for this new leader to load its state. Raises NodeBusy, and StorageUnavailable in the end."""
+    async def _hold_while_taking_over(self, has_state_changed: Callable[[], bool], hold_until: float) -> None:
+        """Wait for this new leader to load its state. Raises NodeBusy, and StorageUnavailable in the end."""
         if trio.current_time() >= hold_until:
             raise StorageUnavailable(
                 "this node has just become the leader, and has not loaded the tokens and teams from storage yet. "
                 "Nothing was changed: retry in a few seconds",
                 2.0,
             )
-        with self._held_requests.count_request():
-            await trio.sleep(self._get_timeouts().takeover_poll)
+        with trio.move_on_at(hold_until):
+            await self._held_requests.hold(has_state_changed, self._get_timeouts().takeover_poll)
 
-    async def _hold_until_next_attempt(self) -> None:
-        """Wait briefly, or until the leader changes. Raises NodeBusy if too many requests are waiting."""
-        with self._held_requests.count_request(), trio.move_on_after(self._get_timeouts().retry_delay):
-            await self._cluster.wait_for_leader_change()
+    def _watch_state(self, is_ready_leader: Callable[[], bool]) -> Callable[[], bool]:
+        """Return a function that tells whether anything that can end a request's hold has changed since this call."""
+
+        def read_state() -> tuple[object, ...]:
+            return (
+                self._cluster.get_leader_name(),
+                self._cluster.get_leader_url(),
+                self._cluster.is_leader(),
+                self._cluster.storage.error is None,
+                self._is_election_expected(),
+                self._is_about_to_stop_leading(),
+                is_ready_leader(),
+                self._forwarded_writes,
+            )
+
+        initial_state = read_state()
+        return lambda: read_state() != initial_state
+
+    def _is_election_expected(self) -> bool:
+        """Return True if an election has just begun, or will begin when a silent leader's lease expires."""
+        has_no_leader = self._cluster.get_leader_name() is None
+        if has_no_leader and self._cluster.get_leaderless_seconds() < self._get_timeouts().short_outage:
+            return True
+        return self._cluster.is_leader_silent()
 
     def _extend_retry_deadline(self, deadline: float, error: Unavailable) -> float:
         """Return until when to retry a request that has just failed without effect. The first `deadline` is infinite.
@@ -240,15 +265,11 @@ class LeaderForwarder:
         An election that has just begun is worth waiting for, whatever its cause. During a long outage, requests fail
         quickly.
         """
-        timeouts = self._get_timeouts()
+        if self._is_election_expected():
+            return math.inf
         now = trio.current_time()
-        has_no_leader = self._cluster.get_leader_name() is None
-        if has_no_leader and self._cluster.get_leaderless_seconds() < timeouts.short_outage:
-            return now + timeouts.leader_election
-        if self._cluster.is_leader_silent():  # the election begins when the lease expires
-            return now + timeouts.leader_election
         if isinstance(error, NotLeader):
-            return min(deadline, now + timeouts.leader_election)
+            return min(deadline, now + self._get_timeouts().leader_election)
         return now
 
     async def _run_locally(self, handler: Callable[[], Awaitable[Response]], deadline: float) -> Response:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 import trio
@@ -12,15 +12,22 @@ from acme_manager.errors import NodeBusy
 MAX_HELD_REQUESTS = 256
 
 
-class HeldRequestLimit:
-    """Limits the requests that wait for a leader, because each keeps a connection and its body in memory."""
+class HeldRequestQueue:
+    """Lets the requests that wait for a leader take turns to retry, so that many cost as much CPU time as one.
 
-    def __init__(self) -> None:
+    The queue is limited, because each request keeps a connection and its body in memory.
+    """
+
+    def __init__(self, wait_for_leader_change: Callable[[], Awaitable[None]]) -> None:
+        self._wait_for_leader_change = wait_for_leader_change
         self._count = 0
+        self._turn = trio.StrictFIFOLock()
 
-    @contextmanager
-    def count_request(self) -> Iterator[None]:
-        """Count a request as held while the block runs. Raises NodeBusy at the limit."""
+    async def hold(self, has_state_changed: Callable[[], bool], delay_seconds: float) -> None:
+        """Wait until a request should retry. The caller sets a timeout. Raises NodeBusy if the queue is full.
+
+        Only the first request in the queue runs a timer. After a change of state, requests leave without the delay.
+        """
         if self._count >= MAX_HELD_REQUESTS:
             raise NodeBusy(
                 f"the cluster's leader is changing, and {MAX_HELD_REQUESTS} requests are already waiting on this node. "
@@ -28,7 +35,10 @@ class HeldRequestLimit:
             )
         self._count += 1
         try:
-            yield
+            async with self._turn:
+                if not has_state_changed():
+                    with trio.move_on_after(delay_seconds):
+                        await self._wait_for_leader_change()
         finally:
             self._count -= 1
 
