@@ -189,7 +189,10 @@ def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **op
     )
     if options["url_file"]:
         body.update(_read_secrets(current["type"], options))
-    session.print_result(client.put(path, body), f"Updated the receiver '{name}'.")
+    message = f"Updated the receiver '{name}'."
+    if not (differences or options["url_file"]):
+        message = f"The receiver '{name}' is unchanged. To enter a new URL, add '--url-file -'."
+    session.print_result(client.put(path, body), message)
 
 
 def _select_settings(fields: dict[str, Any]) -> JsonObject:

@@ -48,6 +48,7 @@ async def test_webhook_gets_a_signing_secret_and_keeps_it(tmp_path: Path):
     async with open_cli() as cli:
         created = await cli.json("receiver create generated --type webhook --url-file url")
         await cli.run("receiver update generated --url-file url")
+        assert "is unchanged" in (await cli.run("receiver update generated")).stdout
         assert "whsec_" not in await cli.text("receiver create piped --type webhook --url-file url", stdin=SECRET)
         secrets = {receiver.name: receiver.signing_secret for receiver in cli.scene.services.notifier.definitions}
         assert (secrets["generated"], secrets["piped"]) == (created["signing_secret"], SECRET)
