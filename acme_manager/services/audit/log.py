@@ -621,6 +621,8 @@ class AuditLog:
             stored = await self._segments.read_entries_around_time_range(head, min(times), max(times))
             entries = find_missing_entries(entries, stored)
         entries = await resolve_outcomes(self._deps, entries)
+        # Resumed work may have recorded the same event during these reads. A copy would use up a number.
+        entries = find_missing_entries(entries, (*self._slots.values(), *self._queue))
         unstored_key_reads = collect_key_read_ids((*self._unstored_entries_in_map(), *self._queue))
         entries = [entry for entry in entries if entry.id not in self._key_reads and entry.id not in unstored_key_reads]
         self._queue.extendleft(reversed(entries))

@@ -102,3 +102,20 @@ async def test_entry_that_the_map_has_under_a_former_number_is_not_stored_again(
         successor.does("4")
         await trio.sleep(10)
         assert await successor.stored() == (await successor.search_results())[::-1] == [*names, "4"]
+
+
+async def test_entry_that_is_recorded_during_its_recovery_takes_one_number(monkeypatch, autojump_clock):
+    async with leader() as current:
+        entry = current.audit.build_entry(action="certificate.revoke")
+
+        async def record_meanwhile(_deps, entries):
+            current.audit.record_once(entry)
+            return entries
+
+        monkeypatch.setattr("acme_manager.services.audit.log.resolve_outcomes", record_meanwhile)
+        current.audit.adopt_entries([entry])
+        await trio.sleep(10)
+        current.does("next")
+        await trio.sleep(10)
+        page = await current.audit.search(AuditSearchCriteria(), limit=10)
+        assert [entry.number for entry in page.entries] == [2, 1]
