@@ -55,6 +55,7 @@ from acme_manager.api.certificates.schemas import (
 from acme_manager.api.hosts.agent_exchange import compute_list_version, format_cluster_nodes_header
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit.actions import WITH_DELETION_DETAIL
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -565,6 +566,7 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     with suppress(InvalidRequest):  # reported after the authentication
         if parse_query(DeleteCertificateQuery).revoke:
             current_request().audit_action = "certificate.revoke"
+            current_request().set_audit_detail(WITH_DELETION_DETAIL)
     viewer = authenticate_api_caller()
     caller = viewer.get_acting_token(authorize_and_set_request_owner(viewer, Scope.DELETE))
     query = parse_query(DeleteCertificateQuery)
@@ -573,7 +575,7 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     if query.revoke is None and await default_revocation.deletion_revokes_by_default(caller, id):
         revoke = True
         current_request().audit_action = "certificate.revoke"
-        current_request().set_audit_detail(default_revocation.AUDIT_NOTE)
+        current_request().set_audit_detail(f"{WITH_DELETION_DETAIL}; {default_revocation.AUDIT_NOTE}")
     reason = parse_revocation_reason(query.reason)
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")

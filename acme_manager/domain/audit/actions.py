@@ -26,6 +26,7 @@ FINALIZE_ORDER_ACTION = "acme_order.finalize"
 DELETE_ACTION = "certificate.delete"
 RESTORE_ACTION = "certificate.restore"
 REVOKE_ACTION = "certificate.revoke"
+WITH_DELETION_DETAIL = "with deletion"  # starts the detail of a request to revoke and delete a certificate
 MOVE_ACTIONS = frozenset({RENAME_ACTION, RESTORE_ACTION, TRANSFER_ACTION})
 APPROVAL_DECISION_ACTIONS = frozenset({"approval.approve", "approval.deny", "approval.withdraw", "team.answer"})
 WORSE_ALERT_DETAIL_PREFIX = "the alert got worse: "

@@ -14,11 +14,14 @@ import attrs
 import msgspec
 
 from acme_manager.domain.audit.actions import (
+    DELETE_ACTION,
     DENIED_READ_ACTION,
     GAP_ACTION,
     ISSUE_ACTION,
     KEY_READ_ACTION,
     ORDER_ACTIONS,
+    REVOKE_ACTION,
+    WITH_DELETION_DETAIL,
     WRONG_API_KEY_ACTION,
 )
 from acme_manager.domain.audit.command_words import expand_action_filter
@@ -151,8 +154,10 @@ class AuditRecord:
         return bool(self.returned_key_serial) if self.object_kind else mentions_returned_key(self.detail)
 
     def has_action(self, action_or_group: str) -> bool:
-        """Return True if the entry records this action. A request also stands for its issuance and key download."""
+        """Return True if the entry records this action, also as a step: an issuance, key download or deletion."""
         actions = [self.action]
+        if self.action == REVOKE_ACTION and self.detail.startswith(WITH_DELETION_DETAIL):
+            actions.append(DELETE_ACTION)
         if self.serial and self.action in ORDER_ACTIONS:
             actions.append(ISSUE_ACTION)
             if self.has_returned_key:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION, WITH_DELETION_DETAIL
 from acme_manager.domain.audit.changes import CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX
 from acme_manager.domain.audit.entries import (
     ACME_ACCOUNT_ACTOR_PREFIX,
@@ -73,6 +73,7 @@ _INFINITIVES: Mapping[str, str] = {
     "Resumed": "resume",
     "Resynced": "resync",
     "Retired": "retire",
+    "Revoked and deleted": "revoke and delete",
     "Revoked": "revoke",
     "Rotated": "rotate",
     "Saved": "save",
@@ -91,6 +92,7 @@ _INFINITIVES: Mapping[str, str] = {
 _LEADING_VERB = re.compile(rf"^({'|'.join(sorted(_INFINITIVES, key=len, reverse=True))})\b")
 _ACTIONS_WITH_API_FIELDS = frozenset({"receiver.change", "receiver.delete", "team.change", "team.remove"})
 _LABELS_BY_DETAIL_PREFIX: Mapping[str, Mapping[str, str]] = {
+    "certificate.revoke": {WITH_DELETION_DETAIL: "Revoked and deleted a certificate"},
     "endpoint.change": {CREATED_DETAIL_PREFIX: "Added an endpoint", EDITED_DETAIL_PREFIX: "Edited an endpoint"},
     "dns_credentials.change": {
         CREATED_DETAIL_PREFIX: "Added DNS credentials",
@@ -242,6 +244,6 @@ def _matches_actor(entry: AuditRecord, text: str) -> bool:
 
 
 def _find_detail_prefix(entry: AuditRecord) -> str:
-    """Return the start of the detail that says whether the object was created or edited; empty if there is none."""
+    """Return the start of the detail that selects a more specific label; empty if there is none."""
     prefixes = _LABELS_BY_DETAIL_PREFIX.get(entry.action, ())
     return next((prefix for prefix in prefixes if entry.detail.startswith(prefix)), "")

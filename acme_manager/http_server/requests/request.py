@@ -7,6 +7,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, ClassVar, cast
 from urllib.parse import urlsplit
 
+import trio
 from quart import Quart, Response, current_app
 from quart import request as proxy
 from quart_trio.wrappers import TrioRequest
@@ -19,7 +20,7 @@ from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sa
 from acme_manager.domain.audit.subjects import AuditSubject, get_subject_ref
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
-from acme_manager.errors import ApprovalPending, NodeBusy, NotAuthenticated, Unavailable
+from acme_manager.errors import ApprovalPending, NodeBusy, NotAuthenticated, StorageUnavailable, Unavailable
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.fetches import MANUAL_DOWNLOAD_PROGRAM
@@ -162,6 +163,12 @@ class ApiRequest(TrioRequest):
             self._found_audit_subject = subject, found
         name, last_found = self._found_audit_subject or (subject, subject)
         return last_found if get_subject_ref(name) == get_subject_ref(subject) else subject
+
+    def set_failure(self, error: BaseException, message: str) -> None:
+        """Set the error for the audit log. After a write has begun, a timeout or outage leaves the outcome unknown."""
+        has_begun_write = self.audited_change is not None and self.audited_change.may_have_had_effect
+        is_interrupted = isinstance(error, trio.TooSlowError | StorageUnavailable) and not self.continues_after_response
+        self.failure = f"outcome unknown: {message}" if has_begun_write and is_interrupted else message
 
     def set_audit_detail(self, detail: str) -> None:
         """Set the description of the request's changes for the audit log."""

@@ -80,7 +80,7 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
         _format_problem_detail(error, kind, request), request, current_services().access.tokens
     )
     # A caller who isn't authenticated may have sent anything, so none of it is logged.
-    request.failure = kind.title if isinstance(error, errors.NotAuthenticated) else detail
+    request.set_failure(error, kind.title if isinstance(error, errors.NotAuthenticated) else detail)
     if isinstance(error, errors.ApprovalPending):
         request.audit_pending_approval(error)
     document = {

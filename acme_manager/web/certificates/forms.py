@@ -33,6 +33,7 @@ from acme_manager.actions.certificates.request_defaults import (
 )
 from acme_manager.actions.certificates.update_checks import find_update_faults
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.actions import WITH_DELETION_DETAIL
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -295,6 +296,8 @@ async def submit_delete_certificate(viewer: Viewer, form: Form) -> Response:
 
 async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
     current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
+    if revoking:
+        current_request().set_audit_detail(WITH_DELETION_DETAIL)
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     check_no_concurrent_edit(form, _build_removal_baseline_form(certificate))
     reason = parse_revocation_reason(form["reason"]) if revoking else None

@@ -270,7 +270,7 @@ def form_handler(
                 current_request().continues_after_response |= flash_key in IN_PROGRESS_FLASH_KEYS
                 return response
             except (AcmeManagerError, trio.TooSlowError) as error:
-                current_request().failure = str(error)
+                current_request().set_failure(error, str(error))
                 if render_on_error is None or isinstance(error, _ACCESS_ERRORS):
                     raise
                 render = _wrap_with_admin_check(render_on_error) if admin else render_on_error

@@ -170,10 +170,10 @@ async def test_entries_name_each_issued_and_revoked_certificate() -> None:
             response = await api.client.post(path, json=BODY, headers=headers)
             serials.append((await response.get_json())["serial"])
         await api.client.delete("/api/v1/certificate/test/a.example?revoke=true&reason=keyCompromise", headers=headers)
-        for serial in serials:
+        for serial, prefix in zip(serials, ("", "with deletion; "), strict=True):
             (issued,) = await entries(api, f"?action=certificate.issue&q={serial}")
             (revoked,) = await entries(api, f"?action=certificate.revoke&q={serial}")
-            assert revoked["detail"] == f"serial: {serial}; issuer: test; reason: keyCompromise"
+            assert revoked["detail"] == f"{prefix}serial: {serial}; issuer: test; reason: keyCompromise"
             for entry in (issued, revoked):
                 assert (entry["serial"], entry["names"], entry["purpose"]) == (serial, "a.example", "pipeline")
         assert len(await entries(api)) == 4
