@@ -64,6 +64,7 @@ _INFINITIVES: Mapping[str, str] = {
     "Recovered": "recover",
     "Registered": "register",
     "Removed": "remove",
+    "Renamed or moved": "rename or move",
     "Renewed": "renew",
     "Replaced": "replace",
     "Requested": "request",
