@@ -37,6 +37,8 @@ T = TypeVar("T")
 
 EXPECTED_ELECTION_SECONDS = 10.0  # without a leader for longer, the election is blocked or this node is cut off
 _VACATE_RETRY_DELAY_SECONDS = 0.05
+_CONFIRMATION_RETRY_SECONDS = 15.0  # about as long as a term lasts without storage
+_MIN_STALLED_READ_SECONDS = 2.0  # the storage client stops retrying shortly before a read's timeout of 3 s
 
 
 class ElectionDriver:
@@ -193,10 +195,32 @@ class ElectionDriver:
         """Reread the fence record to check that this node still leads. Raises Unavailable, such as StorageUnavailable.
 
         Callers that arrive during a read share the next read. A successful read that began at most `max_age` seconds
-        ago is reused.
+        ago is reused. A read that runs out of time, as in a storage stall or election, is repeated within the same
+        term: a longer timeout would accept an outdated response. A quick failure is final, as for any storage request.
         """
+        term = self.leader_term()
+        if term is None:
+            raise self._explain_why_not_writable()
+        retry_until = trio.current_time() + _CONFIRMATION_RETRY_SECONDS
+        while True:
+            started_at = trio.current_time()
+            await self._share_fence_read(max_age)
+            now = trio.current_time()
+            is_stalled = self.read_error is not None and now - started_at >= _MIN_STALLED_READ_SECONDS
+            if not is_stalled or now >= retry_until or self.leader_term() != term:
+                break
+        if self.read_error is not None:
+            raise StorageUnavailable(
+                "the leader lock can't be read from storage, so this node may no longer be the leader: "
+                f"{self.read_error}. Try again when storage is available"
+            )
         if self.leader_term() is None:
             raise self._explain_why_not_writable()
+        if self.leader_term() != term:
+            raise NotLeader("leadership was interrupted during the operation. Try again", self.get_leader_name())
+
+    async def _share_fence_read(self, max_age: float) -> None:
+        """Wait for a read of the fence record that began after this call, or reuse a recent successful read."""
         reads_before_call = self._reads_started
         oldest_accepted_start = trio.current_time() - max_age
         async with self._confirm_lock:
@@ -208,13 +232,6 @@ class ElectionDriver:
                 await self._read_fence_record()
                 self._last_finished_read = read_number
                 self._last_read_started_at = started_at
-        if self.read_error is not None:
-            raise StorageUnavailable(
-                "the leader lock can't be read from storage, so this node may no longer be the leader: "
-                f"{self.read_error}. Try again when storage is available"
-            )
-        if self.leader_term() is None:
-            raise self._explain_why_not_writable()
 
     # --- events
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from itertools import product
 from typing import Any
@@ -523,6 +523,40 @@ def test_leader_confirms_with_storage_before_irreversible_action() -> None:
         with pytest.raises(Unavailable):
             await node.ring.confirm_leadership()
         assert not node.ring.is_leader()
+
+    virtually(scenario)
+
+
+@pytest.mark.parametrize(
+    ("stall_seconds", "is_replaced", "is_confirmed"),
+    [(4, False, True), (10, False, True), (4, True, False), (3600, False, False)],
+)
+def test_confirmation_waits_for_stalled_storage(
+    monkeypatch: pytest.MonkeyPatch, stall_seconds: int, is_replaced: bool, is_confirmed: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        node = await world.start(1)
+        await until(node.ring.is_leader, 1.0)
+        read = world.fences.read
+        stall_ends_at = trio.current_time() + stall_seconds
+
+        async def read_after_stall() -> Any:
+            await trio.sleep_until(stall_ends_at)
+            return await read()
+
+        async def confirm() -> None:
+            with nullcontext() if is_confirmed else pytest.raises(Unavailable):
+                await node.ring.confirm_leadership()
+
+        if is_replaced:
+            assert world.fences.fence is not None
+            world.fences.fence = replace(world.fences.fence, term=99, holder="somebody else")
+            world.fences.version += 1
+        with monkeypatch.context() as patched, trio.fail_after(22):
+            patched.setattr(world.fences, "read", read_after_stall)
+            async with trio.open_nursery() as nursery:
+                for _ in range(8):
+                    nursery.start_soon(confirm)
 
     virtually(scenario)
 
