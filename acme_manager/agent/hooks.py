@@ -21,6 +21,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
 from acme_manager.agent.planning.model import PlannedStep, StepAction
 from acme_manager.agent.planning.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
+from acme_manager.agent.reload_advice import describe_failed_reload
 from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name
@@ -140,9 +141,8 @@ class HookRunner:
             identity: deployment.without(hooks_by_identity[identity], self.context.unix_now)
             for identity, deployment in previous.items()
         }
-        if errors:
-            summary = errors[0].partition(": ")[0]  # the output may contain secrets, and the server gets this text
-            reason = f"{FAILED_RELOAD_ERROR}, because {summary}: see the agent's log for the command's output"
+        if command is not None and errors:
+            reason = f"{FAILED_RELOAD_ERROR}, because {describe_failed_reload(command.text, errors[0])}"
             updated = {identity: attrs.evolve(deployment, why=reason) for identity, deployment in previous.items()}
         await self._save_deployments(updated)
         return errors

@@ -40,16 +40,20 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(self.plan_input.disk, key=lambda identity: identity in listed)
 
     @property
+    def failed_commands(self) -> Mapping[str, str]:
+        """Why the last `post_cmd_run` failed, by certificate identity."""
+        deployments = self.context.state_file.state.deliveries if self.context.config.common.cmd_enabled else {}
+        return {
+            identity: deployment.why
+            for identity, deployment in deployments.items()
+            if deployment.why and not deployment.next_try
+        }
+
+    @property
     def manual_actions(self) -> Mapping[str, str]:
         """The problems that an administrator has to resolve, by certificate identity."""
         common = self.context.config.common
         configured = self.context.config.certificates_by_identity
         file_clashes = {} if common.certificate_dir is None else find_file_name_collisions(common, configured)
-        deployments = self.context.state_file.state.deliveries if common.cmd_enabled else {}
-        failed_commands = {
-            identity: deployment.why
-            for identity, deployment in deployments.items()
-            if deployment.why and not deployment.next_try
-        }
         blocked = {step.identity: step.reason for step in self.steps if step.blocked}
-        return {**file_clashes, **failed_commands, **self.plan_input.stale_mount_reasons, **blocked}
+        return {**file_clashes, **self.failed_commands, **self.plan_input.stale_mount_reasons, **blocked}

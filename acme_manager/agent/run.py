@@ -519,7 +519,12 @@ class AgentRunner:
         """Verify that services serve the installed certificates. Return the results, and the problems among them."""
         context = prepared.context
         verification = await self.verifier.verify_deployments(
-            context.config, prepared.identities_to_verify, context.server_time, changed=deployed, read_only=False
+            context.config,
+            prepared.identities_to_verify,
+            context.server_time,
+            changed=deployed,
+            failed_reloads=prepared.failed_commands,
+            read_only=False,
         )
         results = verification.results
         faults = {

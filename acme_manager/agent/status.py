@@ -61,7 +61,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         context = prepared.context
         state = context.state_file.state
         verification = await runner.verifier.verify_deployments(
-            context.config, prepared.identities_to_verify, context.server_time
+            context.config, prepared.identities_to_verify, context.server_time, failed_reloads=prepared.failed_commands
         )
         to_do = {**prepared.manual_actions, _THIS_HOST: "; ".join(_list_host_problems(prepared))}
         crls = {

@@ -28,6 +28,7 @@ from acme_manager.tls_probe.leaf import LeafCertificate
 
 RELOAD_COMMAND = "systemctl reload"
 _SYSTEMCTL_TIMEOUT_SECONDS = 10.0
+_FIX_FAILED_RELOAD = "keep the service running, and correct the error that made post_cmd_run fail"
 _USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
 
 
@@ -36,6 +37,8 @@ async def combine_observations_into_result(
     installed: LeafCertificate,
     now: datetime,
     gaps: Sequence[CoverageGap] = (),
+    *,
+    reload_failed: bool = False,
 ) -> TlsProbeResult | None:
     """Combine the observations and gaps of one certificate. Return None if no service is known to use it."""
     messages = {kind: [gap.message for gap in gaps if gap.kind is kind] for kind in GapKind}
@@ -45,7 +48,7 @@ async def combine_observations_into_result(
     if messages[GapKind.REFUSED]:
         results.append(TlsProbeResult(ok=False, message="; ".join(messages[GapKind.REFUSED])))
     if faults:
-        results.append(await _combine_faults(faults, current, installed))
+        results.append(await _combine_faults(faults, current, installed, reload_failed=reload_failed))
     if current:
         results.append(_combine_successes(current, installed, now))
     if messages[GapKind.UNVERIFIED]:
@@ -80,6 +83,8 @@ async def _combine_faults(
     faults: Sequence[ServedCertificateObservation],
     current: Sequence[ServedCertificateObservation],
     installed: LeafCertificate,
+    *,
+    reload_failed: bool,
 ) -> TlsProbeResult:
     """Return the first fault, with one message for each faulty service. The address is named if another one works."""
     by_service: dict[object, ServedCertificateObservation] = {}
@@ -87,7 +92,7 @@ async def _combine_faults(
         by_service.setdefault(fault.listener.shared_by or str(fault.listener), fault)
     messages = []
     for fault in by_service.values():
-        message = await _describe_wrong_served_certificate(fault, installed)
+        message = await _describe_wrong_served_certificate(fault, installed, reload_failed=reload_failed)
         working = {other.listener for other in current if other.name == fault.name} - {fault.listener}
         if str(fault.listener) in map(str, working) and not fault.shadowing:
             message += f" (seen at {fault.listener.place()})"
@@ -110,7 +115,7 @@ def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, bo
 
 
 async def _describe_wrong_served_certificate(
-    observation: ServedCertificateObservation, installed: LeafCertificate
+    observation: ServedCertificateObservation, installed: LeafCertificate, *, reload_failed: bool
 ) -> str:
     served = observation.leaf
     if observation.hides_installed:
@@ -128,15 +133,16 @@ async def _describe_wrong_served_certificate(
             f"{format_truncated_name_list(observation.listener.shared_by)}. Stop any leftover process, and reload the "
             "others"
         )
+    # A service that can't reload its configuration may not start again, so a restart could cause an outage.
+    instruction = _FIX_FAILED_RELOAD if reload_failed else await get_reload_instruction(observation.listener)
     if observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
         return (
             f"{observation.listener} serves an expired certificate for {observation.name}, valid until "
-            f"{format_utc_time(served.ends)}. To fix this: {_USE_INSTALLED_FILES}, then "
-            f"{await get_reload_instruction(observation.listener)}"
+            f"{format_utc_time(served.ends)}. To fix this: {_USE_INSTALLED_FILES}, then {instruction}"
         )
     return (
         f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "
-        f"{format_utc_time(served.ends)}. To fix this: {await get_reload_instruction(observation.listener)}; if "
+        f"{format_utc_time(served.ends)}. To fix this: {instruction}; if "
         f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
     )
 

@@ -158,12 +158,13 @@ class DeploymentVerifier:
         now: datetime,
         *,
         changed: Collection[str] = (),
+        failed_reloads: Collection[str] = (),
         read_only: bool = True,
     ) -> DeploymentVerificationResult:
         """Verify the certificates with these identities, and update the metrics. Never raises.
 
         Services get a moment to serve certificates that have just `changed`. With `read_only`, no service is reloaded,
-        and nothing is stored.
+        and nothing is stored. `failed_reloads` has the identities whose `post_cmd_run` has failed.
         """
         common = config.common
         with_check = [
@@ -211,7 +212,7 @@ class DeploymentVerifier:
                     leaves, self._unmanaged, now, folder=common.certificate_dir, evidence=stored
                 )
                 observations = await self._observe_local_services(common, installed, changed, reload=reload)
-                on_host = await self._conclude_from_observations(leaves, observations, evidence, now)
+                on_host = await self._conclude_from_observations(leaves, observations, evidence, now, failed_reloads)
                 skipped = {
                     identity: [gap.message for gap in gaps]
                     for identity, gaps in self.prober.gaps.items()
@@ -424,6 +425,7 @@ class DeploymentVerifier:
         observations: ObservationsByIdentity,
         evidence: _Evidence,
         now: datetime,
+        failed_reloads: Collection[str],
     ) -> Mapping[str, TlsProbeResult]:
         """Add the observations to the `evidence`, and return the results for this host by identity."""
         results = {}
@@ -432,7 +434,9 @@ class DeploymentVerifier:
             known = evidence[identity]
             known = known.with_survey(self.prober.survey_ports(known.ports, observed), now.timestamp())
             gaps = self.prober.gaps.get(identity, ())
-            observed_result = await combine_observations_into_result(observed, leaf, now, gaps)
+            observed_result = await combine_observations_into_result(
+                observed, leaf, now, gaps, reload_failed=identity in failed_reloads
+            )
             result = known.conclude(observed_result, now.timestamp())
             evidence[identity] = replace(known, host_failure=result if result and result.is_failure else None)
             if result is not None:

@@ -10,6 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent import hooks
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.tables import build_status_row, print_certificate_table
@@ -66,6 +67,36 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
     host.configure(WWW, OTHER, cmd_enabled=True, reload=True)
     await status(host, capsys)
     reload.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("command", "failed_step", "advice"),
+    [
+        ("agent setup -reload=nginx", "nginx -t", "nginx's configuration is invalid: run `nginx -t`"),
+        ("agent setup -reload=haproxy", "haproxy -c -q -f x", "is invalid: run `haproxy -c -f"),
+        ("agent setup -reload=nginx", "nginx -s reload", "code 1: test the configuration with `nginx -t`"),
+        ("systemctl reload apache2", "job", "code 1: test the configuration with `apachectl -t`"),
+        ("custom", "nginx -t", "code 1: see the agent's log"),
+    ],
+)
+async def test_failed_reload_is_explained_without_its_output_or_advice_to_restart(
+    host: Host, monkeypatch, capsys, command: str, failed_step: str, advice: str
+):
+    run_command = AsyncMock(return_value="")
+    monkeypatch.setattr(hooks, "run_hook_command", run_command)
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=command)
+    await host.run()
+    serve_installed_version(host, monkeypatch)
+    host.server.ahead += timedelta(days=1)
+    host.server.renew_by_itself(NAME)
+    run_command.return_value = f"'program' exited with code 1: `{failed_step}` failed: hunter2"
+    assert (await host.run()).exit_code == COMMAND_FAILED
+    report = json.dumps(host.server.reports[-1])
+    assert "hunter2" not in report
+    for text in (report, (await status(host, capsys))[1]):
+        assert advice in text
+        assert "serves an outdated certificate" in text
+        assert "restart" not in text
 
 
 async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: Host, monkeypatch, capsys):
