@@ -139,11 +139,14 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
     ObjectKind.CERTIFICATE: {
         Relation.HOST_HAS_CERTIFICATE: {
             **_LOST_VERSION,
-            **_when_id_ends(
-                Outage(
-                    "The agent keeps the installed files, and requests no new certificate.",
-                    recovery="The agent will request a new certificate while its token is valid.",
-                )
+            _DELETE: Outage(
+                "The agent keeps the installed files, and requests no new certificate. Once no service uses the files, "
+                "run `acme-manager-client delete NAME -remove-entry` on the host.",
+                recovery="The agent will request a new certificate while its token is valid.",
+            ),
+            ImpactAction.TRANSFER: Outage(
+                "The agent keeps the installed files, and requests no new certificate.",
+                recovery="The agent will request a new certificate while its token is valid.",
             ),
             ImpactAction.RENAME: Outage(
                 "The host gets no further version. Only a current agent with an 'install' entry follows a rename.",

@@ -183,7 +183,7 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSe
         (
             "",
             ServedCertificateProbe(why="connection refused"),
-            "If the service presents the wrong certificate",
+            "If the certificate no longer covers",
         ),
     ],
 )
