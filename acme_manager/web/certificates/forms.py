@@ -423,7 +423,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
         return await _begin_update(viewer, form, renamed, params, reissue_fields)
     except AcmeManagerError:
         with suppress(AcmeManagerError):  # the form shows why the update was refused
-            await rename_with_audit(renamed.id, certificate.id, {renamed.version})
+            await rename_with_audit(renamed.id, certificate.id, {renamed.version})  # noqa: ASYNC120 a cancelled request shows no form
         raise
 
 
