@@ -17,6 +17,7 @@ from tests.parts.admin_cli import CliResult, run_cli
 from tests.unit.access.principals import Principal
 from tests.unit.access.scene import Scene, open_scene
 from tests.unit.api.served import serving
+from tests.unit.api.world import Api
 
 ADMIN = Principal.ADMINISTRATOR
 SHOP = Principal.PLAIN_TOKEN
@@ -76,3 +77,8 @@ def list_commands(group=root, path=()):
 def list_options(command):
     own_parameters = [parameter for parameter in command.params if not isinstance(parameter, GlobalOption)]
     return [name for parameter in own_parameters for name in parameter.opts if name.startswith("--")]
+
+
+def build_api(cli: Cli) -> Api:
+    server = cli.scene.acme_test_server
+    return Api(world=server.world, services=server.world.services, app=server.http.app)

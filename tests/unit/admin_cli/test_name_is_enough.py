@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from contextlib import asynccontextmanager
 from unittest import mock
 
@@ -20,44 +19,13 @@ from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.parts.admin_cli import run_cli
+from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.served import serving
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import open_api
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.services.world import certificate_params
 from tests.unit.web.browser import administrator
-
-DOMAIN = "www.example.org"
-EDIT_PAGE = f"certificate-update?owner=default&issuer=test&domain={DOMAIN}"
-in_both_interfaces = pytest.mark.parametrize("interface", ["ui", "cli"])
-
-
-@attrs.frozen
-class Site:
-    api: Api
-    url: str
-
-    async def run(self, line, expect=0):
-        environ = {"ACME_MANAGER_URL": self.url, "ACME_MANAGER_API_KEY": "admin"}
-        result = await run_cli(*shlex.split(line), environ=environ)
-        assert result.exit_code == expect, result
-        return result.stdout + result.stderr
-
-    async def request(self, interface, domain):
-        if interface == "cli":
-            await self.run(f"certificate request {domain}")
-            return
-        browser = await administrator(self.api)
-        form = (await browser.get("certificate-request")).form("certificate-request")
-        assert (await browser.submit(form, domain=domain)).goes_to
-        await self.api.settle()
-
-    def configure(self, **changes):
-        settings = self.api.services.settings
-        settings.apply_config(attrs.evolve(settings.config, **changes))
-
-    def find(self, name=f"test/{DOMAIN}"):
-        return self.api.world.state.certificates.get(f"default/{name}")
 
 
 @asynccontextmanager

@@ -8,15 +8,9 @@ from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.token import hash_secret
 from tests.parts.admin_cli import run_cli
 from tests.unit.access.scene import DOMAIN, HOST
-from tests.unit.admin_cli.cli import Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.api.world import Api
+from tests.unit.admin_cli.cli import Cli, build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.web.access.helpers import configure_common, copyable_texts
 from tests.unit.web.browser import Browser, administrator
-
-
-def build_api(cli: Cli) -> Api:
-    server = cli.scene.acme_test_server
-    return Api(world=server.world, services=server.world.services, app=server.http.app)
 
 
 def find_advised_command(output: str) -> str:

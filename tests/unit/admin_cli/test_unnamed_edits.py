@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from tests.fakes.dns import MemoryLookup
-from tests.unit.admin_cli.test_name_is_enough import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
+from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.api.served import serving
 from tests.unit.api.world import open_api
 from tests.unit.services.orders.fallback_ca import second_ca

@@ -14,27 +14,7 @@ from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Element, Page, administrator
-
-
-async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = True) -> dict[str, str]:
-    """Enroll a machine, fetch its certificate, and send its report."""
-    (found,) = [
-        record
-        for record in api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 9)
-        if record.domain == domain
-    ]
-    code, _ = await api.services.access.host_enrollment.create_enrollment_code(
-        found, InstallCommandCreator(actor="API key")
-    )
-    joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": host})
-    headers = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
-    await api.client.get(f"/api/v1/certificate/test/{domain}", headers=headers)
-    await api.services.activity.fetches.flush()
-    if reports:
-        installed: dict[str, Any] = {"issuer": "test", "domain": domain, "fingerprint": found.fingerprint}
-        report = {"host": host, "version": "1", "certificates": [installed]}
-        assert (await api.client.post("/api/v1/certificate/report", json=report, headers=headers)).status_code == 204
-    return headers
+from tests.unit.web.hosts.enrollment import enroll_machine
 
 
 async def works(api: Api, headers: dict[str, str]) -> bool:
