@@ -16,7 +16,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 75 # longer than the timeout of .ci/run, which reports where a test hangs
+    timeout-minutes: 95 # longer than the timeout of .ci/run, which reports where a test hangs
     container:
       image: python:3.11-bookworm # tests/parts/programs.txt names Debian's packages
       options: --privileged --init # tests create network namespaces
