@@ -98,7 +98,8 @@ class InMemoryDnsZones:
         zone = get_zone_name(name)
         if record_type == TXT and self._txt_records.get(name):
             return dns.rrset.from_rdata_list(name, _TTL_SECONDS, sorted(self._txt_records[name]))
-        if record_type == A:
+        # With an address for `_.NAME`, the preflight check would take the zone for a wildcard record, and warn.
+        if record_type == A and not name.labels[0].startswith(b"_"):
             return dns.rrset.from_text(name, _TTL_SECONDS, "IN", "A", _A_RECORD_ADDRESS)
         if record_type == SOA and name == zone:
             return _build_soa_record(zone)
