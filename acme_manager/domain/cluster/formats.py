@@ -181,7 +181,7 @@ MOVE_BY_EDIT = 30
 RENEWAL_PAUSE = 30
 LEADER_LEASE = 30
 ACCESS_INDEX = 30
-NEWEST = 30
+NEWEST = 31
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.
