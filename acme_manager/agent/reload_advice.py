@@ -4,27 +4,20 @@ from __future__ import annotations
 
 import re
 
+from acme_manager.web_config.commands import CONFIG_TEST_COMMANDS
+
 _LOG_ADVICE = "see the agent's log for the command's output"
 # The two forms of the reload command that `setup` writes.
 _SETUP_RELOAD_COMMAND = re.compile(r"(?:.+ setup -reload=|systemctl reload )(\w+)")
-_TEST_COMMANDS = {
-    "nginx": "nginx -t",
-    "apache": "apachectl -t",
-    "apache2": "apachectl -t",
-    "httpd": "apachectl -t",
-    "haproxy": "haproxy -c -f /etc/haproxy/haproxy.cfg",
-    "caddy": "caddy validate --config /etc/caddy/Caddyfile",
-}
 
 
 def describe_failed_reload(command_line: str, error: str) -> str:
     """Return the cause and the fix for an error of `run_hook_command`, in a form that may be sent to the server."""
     summary, _, output = error.partition(": ")
     match = _SETUP_RELOAD_COMMAND.fullmatch(command_line)
-    if match is None or match[1] not in _TEST_COMMANDS:
+    if match is None or match[1] not in CONFIG_TEST_COMMANDS:
         return f"{summary}: {_LOG_ADVICE}"
-    test_command = _TEST_COMMANDS[match[1]]
-    program, option, *_ = test_command.split()
-    if re.search(rf"`{program} {option}[^`]*` failed", output):
+    test_command = " ".join(CONFIG_TEST_COMMANDS[match[1]])
+    if f"`{test_command}` failed" in output:
         return f"{match[1]}'s configuration is invalid: run `{test_command}`, and fix the errors"
     return f"{summary}: test the configuration with `{test_command}`, and {_LOG_ADVICE}"

@@ -43,6 +43,7 @@ from acme_manager.web_config.apache import (
     parse_apache_config,
     read_apache_directives,
 )
+from acme_manager.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.model import (
     ANY_ADDRESS,
@@ -303,7 +304,7 @@ WEB_SERVER = WebServerDriver(
     kind=APACHE,
     program="apachectl",
     process_names=["apache2", "httpd"],
-    test_command=["apachectl", "-t"],
+    test_command=CONFIG_TEST_COMMANDS["apache"],
     reload_command=["apachectl", "graceful"],
     locate_main_file=lambda: _locate_main_file(ConfigFiles()),
     plan_edits=_plan_edits,

@@ -27,6 +27,7 @@ from acme_manager.setup.web_servers.sites import (
     build_site_listeners,
     plan_site_edits,
 )
+from acme_manager.web_config.commands import CADDY_CONFIG, CONFIG_TEST_COMMANDS
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.model import (
     ANY_ADDRESS,
@@ -34,7 +35,7 @@ from acme_manager.web_config.model import (
     split_host_and_port,
 )
 
-CONFIG = Path("/etc/caddy/Caddyfile")
+CONFIG = CADDY_CONFIG
 _SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
 _TLS = re.compile(r"^[ \t]*tls\b[^\n{]*\n", re.MULTILINE)
 _TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]+[^\n{]*\n", re.MULTILINE)
@@ -135,7 +136,7 @@ WEB_SERVER = WebServerDriver(
     kind=CADDY,
     program="caddy",
     process_names=["caddy"],
-    test_command=["caddy", "validate", "--config", str(CONFIG)],
+    test_command=CONFIG_TEST_COMMANDS["caddy"],
     # Without `--force`, Caddy keeps the old certificates if its configuration is unchanged.
     reload_command=["caddy", "reload", "--config", str(CONFIG), "--force"],
     locate_main_file=lambda: CONFIG,

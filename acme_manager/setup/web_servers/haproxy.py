@@ -30,6 +30,7 @@ from acme_manager.setup.web_servers.routing import (
     choose_local_address,
     sort_by_client_preference,
 )
+from acme_manager.web_config.commands import CONFIG_TEST_COMMANDS, HAPROXY_CONFIG
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.haproxy import (
     expand_crt_path,
@@ -45,7 +46,7 @@ from acme_manager.web_config.model import (
     list_arguments,
 )
 
-CONFIG = Path("/etc/haproxy/haproxy.cfg")
+CONFIG = HAPROXY_CONFIG
 _SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script
 _CRT_OPTION = re.compile(r"""#.*|(?<!\S)(?P<kind>crt|crt-list)[ \t]+["']?(?P<place>[^\s"'#]+)["']?""")
 _CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
@@ -281,7 +282,7 @@ WEB_SERVER = WebServerDriver(
     kind=HAPROXY,
     program="haproxy",
     process_names=["haproxy"],
-    test_command=["haproxy", "-c", "-q", "-f", str(CONFIG)],
+    test_command=CONFIG_TEST_COMMANDS["haproxy"],
     reload_command=["service", "haproxy", "reload"],
     locate_main_file=lambda: CONFIG,
     plan_edits=_plan_edits,

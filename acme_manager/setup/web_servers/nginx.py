@@ -33,6 +33,7 @@ from acme_manager.setup.web_servers.sites import (
     build_site_listeners,
     plan_site_edits,
 )
+from acme_manager.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.model import (
     ANY_IPV4_ADDRESS,
@@ -287,7 +288,7 @@ WEB_SERVER = WebServerDriver(
     kind=NGINX,
     program="nginx",
     process_names=["nginx"],
-    test_command=["nginx", "-t"],
+    test_command=CONFIG_TEST_COMMANDS["nginx"],
     reload_command=["nginx", "-s", "reload"],
     locate_main_file=lambda: _locate_configuration()[1],
     plan_edits=_plan_edits,
