@@ -53,7 +53,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ValueError as error:
         exit_with_usage_error(f"{PROGRAM}: invalid value for flag -client.max-deletions: {error}")
     _reject_ignored_input(flags, command, names, words)
-    if command or flags.once or flags.dry_run or flags.config_check or flags.import_from:
+    is_daemon = not (command or flags.once or flags.dry_run or flags.config_check or flags.import_from)
+    if not is_daemon or "client.config-path" not in parse_flags(list_declared_flags(AgentFlags), words):
         from acme_manager.cli.installed import INSTALLED_CLIENT  # the service passes its paths as flags
 
         flags = INSTALLED_CLIENT.parse_flags_with_defaults(AgentFlags, PROGRAM, words)

@@ -33,6 +33,7 @@ class InstalledPackageDefaults:
     files: Mapping[str, Path]
     defaults_file: Path  # the service's environment file, which includes its flags
     opt_out_settings: Collection[str] = ()
+    unit_flags: Mapping[str, str] = attrs.Factory(dict)  # the other flags in the systemd unit
 
     def parse_flags_with_defaults(self, flags_class: type[T], program: str, arguments: Sequence[str]) -> T:
         """Parse a command line with the package's defaults.
@@ -68,7 +69,9 @@ class InstalledPackageDefaults:
         for name, value in variables.items():
             environ.setdefault(name, value)
         file_flags = [f"-{name}={file}" for name, file in self.files.items() if name not in flag_values]
-        return [*split(variables.get(FLAGS_VARIABLE, "")), *file_flags, *arguments]
+        words = [*split(variables.get(FLAGS_VARIABLE, "")), *file_flags, *arguments]
+        set_flags = _extract_flag_values(words)
+        return [*(f"-{name}={value}" for name, value in self.unit_flags.items() if name not in set_flags), *words]
 
     def _read_service_variables(self, environ: Mapping[str, str]) -> Mapping[str, str]:
         """Return the service's variables. A command that systemd started with them may be unable to read their file."""
@@ -91,6 +94,7 @@ INSTALLED_CLIENT = InstalledPackageDefaults(
         *("client.manager-url", "client.manager-token", "client.token-file"),
         *("ACME_MANAGER_URL", "ACME_MANAGER_TOKEN", "CREDENTIALS_DIRECTORY"),
     ),
+    unit_flags={"server.listen-address": "127.0.0.1:8990"},
 )
 
 

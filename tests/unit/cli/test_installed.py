@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
+import attrs
 import pytest
 
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.cli import agent, installed
 from acme_manager.cli.installed import INSTALLED_CLIENT, INSTALLED_SERVER, InstalledPackageDefaults
 
 
@@ -91,3 +94,29 @@ def test_env_file_beside_the_config_is_used(tmp_path: Path, monkeypatch: pytest.
     assert INSTALLED_SERVER.add_default_flags([*given, "-env-config-path=x"], {}) == [*given, "-env-config-path=x"]
     Path(".env").touch()  # what a server has read until now
     assert INSTALLED_SERVER.add_default_flags(given, {}) == given
+
+
+def test_daemon_without_a_config_path_runs_like_the_service(
+    package: InstalledPackageDefaults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Mock()
+    monkeypatch.setattr(agent, "_run_agent_or_command", run)
+    monkeypatch.setattr(
+        installed,
+        "INSTALLED_CLIENT",
+        attrs.evolve(INSTALLED_CLIENT, files=package.files, defaults_file=package.defaults_file),
+    )
+    config = str(package.files["client.config-path"])
+
+    def start(*words: str) -> tuple[str, bool, str]:
+        monkeypatch.setattr("os.environ", {})
+        agent.main(words)
+        flags = run.call_args.args[0]
+        return flags.config_path, flags.pull_only, flags.listen_address
+
+    assert start() == (config, True, "127.0.0.1:8990")
+    assert start(f"-client.config-path={config}") == (config, False, ":8989")
+    package.defaults_file.write_text("FLAGS=-server.listen-address=:9000\n")
+    assert start() == (config, False, ":9000")
+    Path("client-config.yml").touch()
+    assert start() == ("client-config.yml", False, ":8989")
