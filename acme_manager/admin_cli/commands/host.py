@@ -156,6 +156,10 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
         {"Names": "names", "Service": "service", "Expires": lambda found: format_relative_time(found["not_after"])},
     )
     print_section("CRLs", host["crls"], {"Issuer": "issuer", "Expires": lambda crl: format_time(crl["expires_at"])})
+    print_note(
+        "\nTo change the reload command, edit post_cmd_run in /etc/acme-manager/client-config.yml on the host.\n"
+        "Test the command there with `sudo acme-manager-client run-hooks`."
+    )
 
 
 @group.command(
