@@ -47,6 +47,8 @@ from acme_manager.setup.agent import (
     AgentInstallation,
     HostSetupMetadata,
     UndoableHostSetup,
+    compute_reverted_agent_files,
+    compute_web_server_undo_edits,
     list_undoable_setups,
     record_changes_for_undo,
 )
@@ -74,10 +76,11 @@ _NO_SERVICE_NOTICE = (
     "The agent has no service here. For renewals, run `acme-manager-client -client.once` hourly as root."
 )
 _DISPLACED_NOTICE = (
-    "{file} is no longer served for {name}. The agent keeps that file up to date for other services: if nothing "
+    "{file} is no longer served by {server}. The agent keeps that file up to date for other services: if nothing "
     "on this host needs the file, remove its entry from the agent's configuration. Delete that certificate on the "
     "server only if no other host uses it."
 )
+_UNDO_ALL_COMMAND = "acme-manager-client setup -undo -all"
 AGENT_SERVICE = "acme-manager-client"
 """The name of the agent's systemd service, and of its package."""
 _INSTALLED_MARKER_FILE = "installed"  # created if web/hosts/install.sh installed the package
@@ -123,6 +126,7 @@ class SetupFlags:
     )
     yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
+    undo_all: bool = flag("all", False, "With -undo: undo every setup on this host, to retire the host.")
     dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
     reload: str = flag(
         "reload",
@@ -146,6 +150,8 @@ def main(words: Sequence[str]) -> int:
                 f"acme-manager-client setup: -reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
             )
         return run_and_print_errors(lambda: _reload_web_server(WEB_SERVERS[flags.reload]))
+    if flags.undo_all and not flags.undo:
+        exit_with_usage_error("acme-manager-client setup: -all applies only to -undo: add -undo, or remove -all")
     if flags.undo and flags.web_server:
         exit_with_usage_error(
             "acme-manager-client setup: -undo reverts the most recent setup, whichever web server it changed: remove "
@@ -169,7 +175,7 @@ def _set_up_host(flags: SetupFlags) -> int:
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
     if flags.undo:
-        return undo_latest_setup(places, dialogue, assume_yes=flags.yes, dry_run=flags.dry_run)
+        return _undo_setups(places, dialogue, flags)
     url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
     enrollment_token = dialogue.ask_setting(
         _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
@@ -301,7 +307,7 @@ def _plan_host_setup(
     notes = [
         *format_outcome_notes(change.outcomes, new.read_certificate(new.file)),
         *format_key_algorithm_notes(change.previous, new.algorithm),
-        *(_DISPLACED_NOTICE.format(file=file, name=enrollment.names[0]) for file in displaced),
+        *(_DISPLACED_NOTICE.format(file=file, server=facts.name) for file in displaced),
     ]
     final_config = places.remove_deployment_check(final_config, change.check, displaced)
     served_names = [
@@ -365,7 +371,7 @@ def _build_setup_record(plan: HostSetupPlan, certificate_name: str, places: Agen
 
 
 def _print_web_server_changes(plan: HostSetupPlan, certificate_name: str) -> None:
-    if plan.server and plan.change:
+    if plan.server and plan.change and plan.change.edits:
         print(f"\n{plan.server.kind.name} needs these changes to serve {certificate_name}:")
         print_edit_diffs(plan.change.edits)
     for note in plan.notes:
@@ -528,55 +534,98 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
     ]
 
 
-def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, assume_yes: bool, dry_run: bool) -> int:
-    """Revert the changes of the most recent setup after the user confirms, and return the exit code.
+def _undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: SetupFlags) -> int:
+    """Revert the most recent setup, or all setups, after the user confirms, and return the exit code.
 
-    Raises AcmeManagerError if nothing could be changed.
+    Raises AcmeManagerError.
     """
     setups = list_undoable_setups(places.undo_records)
     if not setups:
         raise Conflict(f"there is nothing to undo: no setup is recorded in {places.undo_records}")
-    latest_setup = setups[0]
-    facts = setups[0].metadata
-    server = WEB_SERVERS.get(facts.web_server)
-    agent_files = latest_setup.compute_reverted_agent_files()
-    edits = latest_setup.compute_web_server_undo_edits() if server and server.is_installed else ()
+    selected_setups = setups if flags.undo_all else setups[:1]
+    earlier_setups = setups[len(selected_setups) :]
+    agent_files = compute_reverted_agent_files(selected_setups)
+    edits_by_server = _plan_web_server_undo(selected_setups)
+    edits = [edit for server_edits in edits_by_server.values() for edit in server_edits]
+    _require_earlier_certificates(edits, earlier_setups)
     deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
     keeps_config = places.config.exists() and not deletes_config
-    uninstalls = len(setups) == 1 and not keeps_config and (places.undo_records / _INSTALLED_MARKER_FILE).exists()
-    _print_undo_plan(facts.name, edits, agent_files or {}, uninstalls=uninstalls)
-    if dry_run:
+    uninstalls = not earlier_setups and not keeps_config and (places.undo_records / _INSTALLED_MARKER_FILE).exists()
+    names = ", ".join(dict.fromkeys(setup.metadata.name for setup in selected_setups))
+    _print_undo_plan(names, edits, agent_files or {}, uninstalls=uninstalls)
+    if flags.dry_run:
         print("Nothing was changed.")
         return 0
     default = "yes" if dialogue.is_interactive else None
     if not dialogue.ask_setting(
-        "-yes", "Undo the setup?", parse_yes_or_no, answer="yes" if assume_yes else "", default=default
+        "-yes", "Undo the setup?", parse_yes_or_no, answer="yes" if flags.yes else "", default=default
     ):
         print("Nothing was changed.")
         return 1
-    if server and (edits or (server.is_installed and server.is_running)):  # the edits may already be undone manually
-        server.apply_config_change(WebServerConfigChange(edits=edits, check=""))
-        disable_unused_apache_modules(facts.modules, server.build_reload_command(RELOAD_IF_RUNNING))
+    for name, server_edits in edits_by_server.items():
+        modules = [
+            module
+            for setup in selected_setups
+            if setup.metadata.web_server == name
+            for module in setup.metadata.modules
+        ]
+        _revert_web_server(WEB_SERVERS[name], server_edits, modules)
     for path, text in (agent_files or {}).items():
         if text is None:
             path.unlink(missing_ok=True)
         else:
             write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
     if places.has_systemd_service:  # restart with the restored files, or stop if there are none
-        if not places.config.exists() and not facts.was_enabled:
+        if not places.config.exists() and not selected_setups[-1].metadata.was_enabled:
             run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
         run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
-    latest_setup.delete_undo_record()
-    _print_undo_summary(places, setups[1:], agent_files_restored=agent_files is not None)
+    for setup in selected_setups:
+        setup.delete_undo_record()
+    _print_undo_summary(places, earlier_setups, agent_files_restored=agent_files is not None)
     if uninstalls:
         _uninstall_agent_package(places)
     return 0
 
 
+def _plan_web_server_undo(setups: Sequence[UndoableHostSetup]) -> Mapping[str, Sequence[ConfigFileEdit]]:
+    """Return the edits that revert these setups, by the name of each installed web server. Raises Conflict."""
+    edits_by_server = {}
+    for name, server in WEB_SERVERS.items():
+        server_setups = [setup for setup in setups if setup.metadata.web_server == name]
+        if server_setups and server.is_installed:
+            edits_by_server[name] = compute_web_server_undo_edits(server_setups)
+    return edits_by_server
+
+
+def _require_earlier_certificates(edits: Sequence[ConfigFileEdit], earlier_setups: Sequence[UndoableHostSetup]) -> None:
+    """Raise Conflict if the edits would switch a site back to a certificate that was deleted from this host."""
+    for setup in earlier_setups:
+        for file in setup.metadata.uses:
+            if not Path(file).exists() and any(edit.after.count(file) > edit.before.count(file) for edit in edits):
+                raise Conflict(
+                    f"the most recent setup can't be undone alone, because the web server would need the deleted file "
+                    f"{file}. Nothing was changed. To undo every setup on this host, run `{_UNDO_ALL_COMMAND}`. "
+                    f"To serve the certificate for {setup.metadata.name} again, restore it, and run its install command"
+                )
+
+
+def _revert_web_server(server: WebServerDriver, edits: Sequence[ConfigFileEdit], modules: Sequence[str]) -> None:
+    if not (edits or server.is_running):  # files that were reverted manually still need a reload
+        return
+    try:
+        server.apply_config_change(WebServerConfigChange(edits=edits, check=""))
+    except HostCommandFailed as error:
+        raise Conflict(
+            f"{error}\nThe files of {server.kind.name} and of the agent are unchanged. Fix that error, or remove the "
+            "agent's certificates from the sites manually. Then run this command again"
+        ) from None
+    disable_unused_apache_modules(modules, server.build_reload_command(RELOAD_IF_RUNNING))
+
+
 def _print_undo_plan(
-    certificate_name: str, edits: Sequence[ConfigFileEdit], agent_files: Mapping[Path, str | None], *, uninstalls: bool
+    certificate_names: str, edits: Sequence[ConfigFileEdit], agent_files: Mapping[Path, str | None], *, uninstalls: bool
 ) -> None:
-    print(f"\nThis undoes what the setup changed for {certificate_name}. Your own later edits to the files are kept.")
+    print(f"\nThis undoes what the setup changed for {certificate_names}. Your own later edits to the files are kept.")
     print_edit_diffs(edits)
     for path, text in agent_files.items():
         if path.exists():
@@ -604,17 +653,21 @@ def _print_undo_summary(
 ) -> None:
     if not agent_files_restored:
         print(f"\nThe agent's files in {places.config.parent} were kept, because they changed after the setup.")
+        if places.has_systemd_service and not earlier_setups:
+            print(f"To stop the agent, run `systemctl disable --now {AGENT_SERVICE}`.")
     elif places.config.exists():
         print("\nThe agent continues with its previous configuration.")
     else:
+        agent_status = "The agent is stopped." if places.has_systemd_service else "Stop the agent or its cron job."
         print(
-            "\nThe agent is stopped. Its certificates and keys remain, but are no longer renewed: remove "
+            f"\n{agent_status} Its certificates and keys remain, but are no longer renewed: remove "
             f"{places.get_certificate_dir()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
         )
     if earlier_setups:
         print(
             "Only the most recent setup was undone. This host is still set up for the certificate "
-            f"{earlier_setups[0].metadata.name}. To undo that setup too, run this command again."
+            f"{earlier_setups[0].metadata.name}. To undo that setup too, run this command again. "
+            f"To undo every setup, run `{_UNDO_ALL_COMMAND}`."
         )
 
 

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from difflib import SequenceMatcher
@@ -306,52 +307,27 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
     folder: Path
     metadata: HostSetupMetadata
 
-    def compute_web_server_undo_edits(self) -> Sequence[ConfigFileEdit]:
-        """Return the edits that revert the changes to the web server's files.
+    def revert_web_server_file(self, path: Path, text: str) -> str:
+        """Return the text of a web server's file without the changes of this setup.
 
         Raises Conflict if the same lines were edited after the setup, unless the file no longer refers to the
         certificate files.
         """
-        edits = []
-        for path in map(Path, self.metadata.edited):
-            current_text = read_text_losslessly(path) if path.exists() else ""
-            reverted_text = revert_text_change(
-                self._read_saved_copy(_BEFORE_DIR, path) or "",
-                self._read_saved_copy(_AFTER_DIR, path) or "",
-                current_text,
+        before, after = self.read_saved_copies(path)
+        reverted_text = revert_text_change(before or "", after or "", text)
+        if reverted_text is not None:
+            return reverted_text
+        if any(certificate_file in text for certificate_file in self.metadata.uses):
+            raise Conflict(
+                f"setup can't undo its changes to {path}, because those lines were edited afterwards. "
+                f"Revert them manually (see `diff '{self._get_saved_copy_path(_BEFORE_DIR, path)}' '{path}'`), "
+                "then run this command again"
             )
-            if reverted_text is None and any(
-                certificate_file in current_text for certificate_file in self.metadata.uses
-            ):
-                raise Conflict(
-                    f"setup can't undo its changes to {path}, because those lines were edited afterwards. "
-                    f"Revert them manually (see `diff '{self._get_saved_copy_path(_BEFORE_DIR, path)}' '{path}'`), "
-                    "then run this command again"
-                )
-            if reverted_text not in {None, current_text}:
-                edits.append(ConfigFileEdit(path=path, before=current_text, after=reverted_text or ""))
-        return edits
+        return text
 
-    def compute_reverted_agent_files(self) -> dict[Path, str | None] | None:
-        """Return the content to restore for each of the agent's files; a value of None means to delete the file.
-
-        Returns None if later changes to the files prevent the undo.
-        """
-        contents = dict[Path, str | None]()
-        for path in map(Path, self.metadata.own):
-            before = self._read_saved_copy(_BEFORE_DIR, path)
-            after = self._read_saved_copy(_AFTER_DIR, path)
-            current_text = read_text_losslessly(path) if path.exists() else None
-            if current_text == after:
-                contents[path] = before
-            elif current_text is not None and (before is None or after is None):
-                return None
-            elif current_text is not None:
-                reverted_text = revert_text_change(before or "", after or "", current_text)
-                if reverted_text is None:
-                    return None
-                contents[path] = reverted_text
-        return contents
+    def read_saved_copies(self, path: Path) -> tuple[str | None, str | None]:
+        """Return a file's text before and after this setup. None stands for a missing file."""
+        return self._read_saved_copy(_BEFORE_DIR, path), self._read_saved_copy(_AFTER_DIR, path)
 
     def delete_undo_record(self) -> None:
         """Delete the file copies and the metadata of this setup."""
@@ -401,6 +377,58 @@ def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:
         )
         for folder in sorted(folders, key=lambda folder: -int(folder.name))
     ]
+
+
+def compute_web_server_undo_edits(setups: Sequence[UndoableHostSetup]) -> Sequence[ConfigFileEdit]:
+    """Return the edits that revert these setups, most recent first, in the web server's files. Raises Conflict."""
+    edits = []
+    for file in dict.fromkeys(file for setup in setups for file in setup.metadata.edited):
+        path = Path(file)
+        current_text = read_text_losslessly(path) if path.exists() else ""
+        text = current_text
+        for setup in setups:
+            if file in setup.metadata.edited:
+                text = setup.revert_web_server_file(path, text)
+        if text != current_text:
+            edits.append(ConfigFileEdit(path=path, before=current_text, after=text))
+    return edits
+
+
+def compute_reverted_agent_files(setups: Sequence[UndoableHostSetup]) -> dict[Path, str | None] | None:
+    """Return the content of the agent's files without these setups, most recent first. None deletes a file.
+
+    Returns None if later changes to the files prevent the undo.
+    """
+    contents = dict[Path, str | None]()
+    for path in filter(Path.exists, map(Path, setups[0].metadata.own)):
+        copies = [setup.read_saved_copies(path) for setup in setups]
+        text = read_text_losslessly(path)
+        if _differs_only_by_setup_lines(text, copies):
+            contents[path] = copies[-1][0]
+            continue
+        reverted_text: str | None = text
+        for before, after in copies:
+            if reverted_text == after:
+                reverted_text = before
+            elif reverted_text is not None:
+                if before is None or after is None:
+                    return None
+                reverted_text = revert_text_change(before, after, reverted_text)
+                if reverted_text is None:
+                    return None
+        contents[path] = reverted_text
+    return contents
+
+
+def _differs_only_by_setup_lines(text: str, copies: Sequence[tuple[str | None, str | None]]) -> bool:
+    """Return True if a text is the oldest copy plus lines that setups added, as after `delete -remove-entry`."""
+    added_lines = Counter[str]()
+    for before, after in copies:
+        added_lines += Counter((after or "").splitlines()) - Counter((before or "").splitlines())
+    original_lines = (copies[-1][0] or "").splitlines()
+    remaining_lines = iter(text.splitlines())
+    has_original_in_order = all(line in remaining_lines for line in original_lines)
+    return has_original_in_order and Counter(text.splitlines()) <= Counter(original_lines) + added_lines
 
 
 def revert_text_change(before: str, after: str, current: str) -> str | None:

@@ -7,12 +7,14 @@ import shlex
 import socket
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
 from msgspec.structs import replace
 
 from acme_manager.agent.apply import PlannedStepResult
+from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import AgentRunResult
@@ -21,6 +23,7 @@ from acme_manager.agent.state.model import AgentState, CertificateStateEntry, se
 from acme_manager.cli import setup_host
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.setup.host_commands import HostCommandFailed
 from acme_manager.setup.web_servers import caddy, change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerDriver
 from tests.parts.program import find_program
@@ -203,7 +206,7 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
         files[name] = offer(monkeypatch, tmp_path, name, algorithm)
         code, output = setup("-yes")
         assert code == 0, output
-    assert f"{files['old']} is no longer served for a.test" in output
+    assert f"{files['old']} is no longer served by nginx" in output
     assert {name for name, file in files.items() if str(file) in nginx_site.read_text()} == {"ecc", "new"}
     entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     assert {entry["install"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
@@ -436,3 +439,41 @@ def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_n
     code, output = setup("-yes", "-replace")
     assert code == 1
     assert f"would still serve {own}" in output
+
+
+@pytest.mark.parametrize("own_edit", ["", "# edited between two setups\n"])
+def test_host_can_be_retired_after_certificates_were_merged(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_edit: str
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    places = AgentInstallation(tmp_path)
+    original = "".join(f"server {{\n listen 80;\n server_name {name}.a.test;\n}}\n" for name in ("blog", "wiki"))
+    nginx_site.write_text(original)
+    for name in ("blog", "wiki"):
+        offer(monkeypatch, tmp_path, name, "ECDSA", f"{name}.a.test")
+        assert setup("-yes")[0] == 0
+    for file in (nginx_site, places.config):
+        file.write_text(own_edit + file.read_text())
+    wiki = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("wiki.fullchain.pem")
+    assert setup("-yes", "-replace")[0] == 0
+    assert "needs these changes" not in setup("-dry-run")[1]
+    remove_config_entry(places.config, {}, "wiki", dry_run=False)
+    wiki.unlink()
+    merged = nginx_site.read_text()
+
+    code, output = setup("-undo", "-yes")
+    assert code == 1
+    assert f"the deleted file {wiki}" in output
+    assert "setup -undo -all" in output
+    assert setup("-undo", "-all", "-dry-run")[0] == 0
+    with pytest.raises(SystemExit, match="2"):
+        setup("-all")
+    with monkeypatch.context() as patch:
+        patch.setattr(change, "run_host_command", Mock(side_effect=HostCommandFailed("`nginx -t` failed")))
+        assert "are unchanged" in setup("-undo", "-all", "-yes")[1]
+    assert nginx_site.read_text() == merged
+
+    assert setup("-undo", "-all", "-yes")[0] == 0
+    assert nginx_site.read_text() == own_edit + original
+    assert places.config.exists() == places.token.exists() == bool(own_edit)
+    assert not places.undo_records.exists()

@@ -10,6 +10,8 @@ import pytest
 from acme_manager.errors import Conflict
 from acme_manager.setup.agent import (
     HostSetupMetadata,
+    compute_reverted_agent_files,
+    compute_web_server_undo_edits,
     list_undoable_setups,
     record_changes_for_undo,
     revert_text_change,
@@ -60,18 +62,18 @@ def test_backups_are_private_to_root_and_later_edits_are_preserved(tmp_path: Pat
         token.write_text("t")
     assert place.stat().st_mode & 0o777 == 0o700
     (setup,) = list_undoable_setups(place)
-    assert setup.compute_reverted_agent_files() == {config: None, token: None}
-    (edit,) = setup.compute_web_server_undo_edits()
+    assert compute_reverted_agent_files([setup]) == {config: None, token: None}
+    (edit,) = compute_web_server_undo_edits([setup])
     assert (edit.before, edit.after) == (AFTER, BEFORE)
 
     config.write_text("one: 1\ntwo: 2\n")
-    assert setup.compute_reverted_agent_files() is None
+    assert compute_reverted_agent_files([setup]) is None
     site.write_text(AFTER.replace("ours.pem;", "ours.pem; # mine"))
     with pytest.raises(Conflict, match="Revert them manually") as caught:
-        setup.compute_web_server_undo_edits()
+        compute_web_server_undo_edits([setup])
     _, copy, now = shlex.split(str(caught.value).split("`")[1])
     assert (Path(copy).read_text(), now) == (BEFORE, str(site))
     site.write_text("server { }\n")
-    assert setup.compute_web_server_undo_edits() == []
+    assert compute_web_server_undo_edits([setup]) == []
     setup.delete_undo_record()
     assert list_undoable_setups(place) == []
