@@ -9,9 +9,9 @@ HAPROXY_CONFIG = Path("/etc/haproxy/haproxy.cfg")
 CADDY_CONFIG = Path("/etc/caddy/Caddyfile")
 
 CONFIG_TEST_COMMANDS: Mapping[str, Sequence[str]] = {
-    "nginx": ("nginx", "-t"),
-    **dict.fromkeys(("apache", "apache2", "httpd"), ("apachectl", "-t")),
-    "haproxy": ("haproxy", "-c", "-f", str(HAPROXY_CONFIG)),
-    "caddy": ("caddy", "validate", "--config", str(CADDY_CONFIG)),
+    "nginx": ["nginx", "-t"],
+    **{name: ["apachectl", "-t"] for name in ("apache", "apache2", "httpd")},
+    "haproxy": ["haproxy", "-c", "-f", str(HAPROXY_CONFIG)],
+    "caddy": ["caddy", "validate", "--config", str(CADDY_CONFIG)],
 }
 """By the value of `setup -web-server`, and by the name of the systemd service."""
