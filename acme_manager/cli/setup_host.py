@@ -570,15 +570,7 @@ def _undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Se
             for module in setup.metadata.modules
         ]
         _revert_web_server(WEB_SERVERS[name], server_edits, modules)
-    for path, text in (agent_files or {}).items():
-        if text is None:
-            path.unlink(missing_ok=True)
-        else:
-            write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
-    if places.has_systemd_service:  # restart with the restored files, or stop if there are none
-        if not places.config.exists() and not selected_setups[-1].metadata.was_enabled:
-            run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
-        run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
+    _revert_agent(places, agent_files or {}, was_enabled=selected_setups[-1].metadata.was_enabled)
     for setup in selected_setups:
         setup.delete_undo_record()
     _print_undo_summary(places, earlier_setups, agent_files_restored=agent_files is not None)
@@ -620,6 +612,18 @@ def _revert_web_server(server: WebServerDriver, edits: Sequence[ConfigFileEdit],
             "agent's certificates from the sites manually. Then run this command again"
         ) from None
     disable_unused_apache_modules(modules, server.build_reload_command(RELOAD_IF_RUNNING))
+
+
+def _revert_agent(places: AgentInstallation, files: Mapping[Path, str | None], *, was_enabled: bool) -> None:
+    for path, text in files.items():
+        if text is None:
+            path.unlink(missing_ok=True)
+        else:
+            write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
+    if places.has_systemd_service:  # restart with the restored files, or stop if there are none
+        if not places.config.exists() and not was_enabled:
+            run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
+        run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
 
 
 def _print_undo_plan(

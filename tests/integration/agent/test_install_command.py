@@ -167,7 +167,7 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
         with case("the way back needs no server"):
             host.site.write_text(f"# by hand\n{host.site.read_text()}")
             done = await host.enter(f"acme-manager-client setup -undo -yes -root={host.folder}")
-            assert "The agent is stopped" in done.stdout, done.stdout
+            assert "Stop the agent or its cron job" in done.stdout, done.stdout
             assert host.site.read_text() == f"# by hand\n{PLAIN}"
             assert not list((host.folder / "etc").rglob("*.yml"))
             await eventually(is_plain)  # nginx closes the port only after it has confirmed the reload
