@@ -33,7 +33,7 @@ _WORDS_BY_PLACEHOLDER = {
         *("waiting", "due", "renewing", "arriving", "issued", "unseen", "fine"),
     ),
     "certificate LEVEL": ("outage", "at_risk", "not_verified", "healthy"),
-    "token SCOPE": ("create", "read", "update", "delete", "report"),
+    "token SCOPE": ("create", "read", "update", "delete", "report", "view"),
 }
 
 

@@ -134,11 +134,22 @@ def _require_same_impacts(client: ApiClient, request: JsonObject, shown_impacts:
     for shown, current in zip(shown_impacts, impacts, strict=True):
         is_replaced = any(shown[field] != current[field] for field in ("exists", "serial"))
         has_grown = any(not set(current[field]) <= set(shown[field]) for field in ("hosts", "tokens"))
-        if is_replaced or has_grown or current["dependent_count"] > shown["dependent_count"]:
+        if is_replaced or has_grown or _count_dependents(request, current) > _count_dependents(request, shown):
             raise CliError(
                 f"the {current['kind']} {current['id']} or its use has changed since the question was shown",
                 "Nothing was changed. Run the command again to see the current state.",
             )
+
+
+def _count_dependents(request: JsonObject, impact: JsonObject) -> int:
+    """Count an impact's dependents, except the API client of a token that is revoked or rotated.
+
+    That client is whoever has the secret, which the question covers. The server lists a first use with a delay.
+    """
+    count = int(impact["dependent_count"])
+    if impact["kind"] == "token" and request["action"] in {"revoke", "replace"}:
+        count -= sum(dependent["kind"] == "api_client" for dependent in impact["dependents"])
+    return count
 
 
 def require_existing(session: Session, impacts: Sequence[JsonObject]) -> None:

@@ -291,7 +291,7 @@ async def delete_discovered(id: str) -> Response:
 async def import_certificates() -> Response:
     """Import the certificates in a file as discovered certificates.
 
-    CA certificates and expired certificates are skipped. Any scope is sufficient, including `report`.
+    CA certificates and expired certificates are skipped. Any scope except `view` is sufficient, including `report`.
     """
     viewer = authenticate_api_caller()
     content = _decode_file_content(await read_json_body(ImportCertificatesParams, strict=True))

@@ -27,7 +27,7 @@ from acme_manager.actions.schemas import (
     format_optional_time,
 )
 from acme_manager.api.cluster.status import ClusterHealth, build_cluster_health
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.health.health import HealthLevel, SubjectKind
@@ -183,7 +183,7 @@ async def show_identity() -> Response:
         owner=viewer.owner,
         default_owner=viewer.owner or current_services().access.owners.find_default_owner(),
         token_id=token.id if token else "",
-        scopes=list(token.scope) if token else [scope for scope in Scope if viewer.has_scope(scope)],
+        scopes=list(token.scope) if token else [scope for scope in COMBINABLE_SCOPES if viewer.has_scope(scope)],
         domains=list(token.domains) if token else [],
         issuers=list(token.issuers) if token else [],
         expires_at=format_optional_time(token.expires) if token else None,

@@ -21,7 +21,7 @@ from acme_manager.domain.access.session import (
     merge_owner_grants,
 )
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.certificates.names import clean_pasted_patterns
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -93,15 +93,18 @@ def _read_oidc_scopes(value: Any) -> tuple[str, ...]:
 
 def _read_permission_scopes(value: Any) -> tuple[Scope, ...]:
     try:
-        return tuple(map(Scope, readers.read_string_list(value)))
+        scopes = tuple(map(Scope, readers.read_string_list(value)))
     except ValueError:
-        raise ValueError(f"must be a list with any of {', '.join(Scope)}") from None
+        raise ValueError(f"must be a list with any of {', '.join(COMBINABLE_SCOPES)}") from None
+    if Scope.VIEW in scopes:
+        raise ValueError("can't have 'view', which is only for API tokens: use 'auditor_groups' for read-only users")
+    return scopes
 
 
 def _read_nonempty_permission_scopes(value: Any) -> tuple[Scope, ...]:
     scope = _read_permission_scopes(value)
     if not scope:
-        raise ValueError(f"must have at least one of {', '.join(Scope)}")
+        raise ValueError(f"must have at least one of {', '.join(COMBINABLE_SCOPES)}")
     return scope
 
 
@@ -138,7 +141,7 @@ register_required_keys(
         "client_id": "the client ID under which this server is registered with the identity provider",
         "group": "the name of a group at the identity provider",
         "owner": "the certificate owner that the group's members act as (the 'username' of that owner's tokens)",
-        "scope": f"the permissions of the group's members, any of {', '.join(Scope)}",
+        "scope": f"the permissions of the group's members, any of {', '.join(COMBINABLE_SCOPES)}",
     }
 )
 

@@ -29,7 +29,13 @@ from acme_manager import app
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import CommonConfig, Config, Flags, IssuerConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.access.token import (
+    COMBINABLE_SCOPES,
+    Token,
+    encode_bearer_token,
+    hash_secret,
+    token_to_storage_record,
+)
 from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
 from acme_manager.ports.challenges import ChallengeSolver
@@ -216,7 +222,7 @@ async def _fill(store: Store, number: int) -> None:
         certificate = made if made.owner == _OTHER else replace(made, owner=_OWNER)
         secret = stored_certificate_to_json(StoredCertificate(certificate=certificate, cert=pem, ca_issuer=pem))
         await store.put(keys.build_certificate_path("certificates", certificate.id), secret, expected=0)
-    token = Token(id="t", token_hash=hash_secret("s"), username=_OWNER, scope=tuple(Scope))
+    token = Token(id="t", token_hash=hash_secret("s"), username=_OWNER, scope=COMBINABLE_SCOPES)
     limited = attrs.evolve(token, id="limited", domains=("host*",), issuers=("t*",), limits_reading=True)
     for each in (token, limited):
         await store.put(keys.build_token_path("tokens", _OWNER, each.id), token_to_storage_record(each), expected=0)

@@ -24,7 +24,13 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.access.token import (
+    COMBINABLE_SCOPES,
+    Token,
+    encode_bearer_token,
+    hash_secret,
+    token_to_storage_record,
+)
 from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.times import format_go_time
 from acme_manager.storage.keys import build_token_path
@@ -228,7 +234,7 @@ def _token(number: int) -> Record:
         id=f"h{number}",
         token_hash=hash_secret(_SECRET),
         username=_OWNER,
-        scope=tuple(Scope),
+        scope=COMBINABLE_SCOPES,
         domains=(f"*.h{number}.{ZONE}",),
         limits_reading=True,
     )

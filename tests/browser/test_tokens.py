@@ -87,6 +87,10 @@ def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Sta
 def test_invalid_form_marks_field_and_keeps_input(admin: Person) -> None:
     page = admin.page
     admin.go("token-create")
+    page.get_by_label("View", exact=True).check()
+    expect(page.get_by_label("Read", exact=True)).not_to_be_checked()
+    page.get_by_label("Read", exact=True).check()
+    expect(page.get_by_label("View", exact=True)).not_to_be_checked()
     admin.fill_owner("typed/owner")
     with admin.foreseeing(400):
         page.get_by_role("button", name="Create token").click()

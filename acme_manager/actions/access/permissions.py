@@ -11,7 +11,7 @@ from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.session import LoginMethod, LoginSession, build_api_key_login
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, Token
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH, CertificateId
 from acme_manager.errors import AdministratorsOnly, CertificateNotFound, MissingScope, NotAuthenticated, ReadOnlyRole
 from acme_manager.http_server.requests.auth import (
@@ -175,7 +175,7 @@ class Viewer:
                 id=current_request().actor_display_name,
                 token_hash=INTERNAL_TOKEN_HASH,
                 username=owner,
-                scope=tuple(Scope),
+                scope=COMBINABLE_SCOPES,
             )
         return Token(
             id=self.actor,

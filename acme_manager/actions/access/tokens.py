@@ -18,7 +18,11 @@ from acme_manager.errors import TokenNotFound
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.enrollment import is_report_from_host_token
 from acme_manager.services.access.token_installs import apply_installs
-from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
+from acme_manager.services.access.token_validation import (
+    check_token_params,
+    normalize_token_params,
+    reject_view_scope_change,
+)
 from acme_manager.services.access.tokens import MAX_INLINE_PATTERNS, get_token_audit_fields
 from acme_manager.services.impact.model import Impact, build_missing_impact
 from acme_manager.services.impact.updates import analyze_new_rights
@@ -78,6 +82,7 @@ async def analyze_token_update(update: TokenUpdateParams) -> Impact:
         )
     )
     await run_in_thread_if(len(rights.domains) > MAX_INLINE_PATTERNS, check_token_params, rights)
+    reject_view_scope_change(token, rights)
     updated = attrs.evolve(
         token,
         scope=tuple(map(Scope, rights.scope)),

@@ -29,13 +29,12 @@ from acme_manager.admin_cli.output import Columns, print_fields, print_json, pri
 from acme_manager.admin_cli.overwriting import build_token_rule
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
-from acme_manager.token_scopes import SCOPE_DESCRIPTIONS, format_viewer_advice
+from acme_manager.token_scopes import SCOPE_DESCRIPTIONS
 
 _NEVER = "never"
 _RIGHTS_FIELDS = ("scope", "domains", "issuers")
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SCOPE_HELP = " ".join(f"{scope}: {description}." for scope, description in SCOPE_DESCRIPTIONS.items())
-_VIEWER_ADVICE = format_viewer_advice("with 'acme-manager user add NAME --role viewer'")
 _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
     "domains": {"domains": []},
     "installs": {"installs": []},
@@ -227,11 +226,13 @@ def show_token(session: Session, reference: str | None) -> None:
     acme-manager token create shop-ci --scope create,read,update --domain '*.shop.example.com'
     acme-manager token create --scope create,read --issuer private-client -o worker.token
     acme-manager token create --scope read --install wildcard
+    # Read-only, without private keys
+    acme-manager token create dashboard --scope view --duration 30d
     """,
 )
 @click.argument("name", required=False)
 @click.option("--owner", "username", metavar="OWNER", help="Needed only if the server has several owners.")
-@list_option("--scope", required=True, metavar="SCOPE", help=f"{_SCOPE_HELP} {_VIEWER_ADVICE}")
+@list_option("--scope", required=True, metavar="SCOPE", help=_SCOPE_HELP)
 @click.option("--duration", default="90d", show_default=True, metavar="DURATION", help="The lifetime, or 'never'.")
 @_setting_options
 @_secret_output_option
@@ -249,7 +250,9 @@ def create_token(session: Session, /, name: str | None, duration: str, output: s
         _require_support_for_installs(session.admin_client)
     _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
     if set(body["scope"]) == {"read"} and "installs" not in body and not session.json:
-        print_note(f"Permissions: {_describe_scopes(body)} {_VIEWER_ADVICE}")
+        print_note(f"Permissions: {_describe_scopes(body)} For a token without private keys, use --scope view.")
+    if set(body["scope"]) == {"view"} and not session.json:
+        print_note("Send the header 'Authorization: Bearer SECRET', for example with GET /api/v1/certificates.")
 
 
 @group.command(

@@ -180,9 +180,9 @@ TOKEN = Kind(
         Field(
             "scope",
             ValueType.LIST,
-            "The permissions: create, read, update, delete or report.",
+            "The permissions: create, read, update, delete or report. Or only view: read-only, without private keys.",
             required=True,
-            schema={"items": {"enum": ["create", "read", "update", "delete", "report"]}},
+            schema={"items": {"enum": ["create", "read", "update", "delete", "report", "view"]}},
         ),
         Field("domains", ValueType.LIST, "Patterns of the names that the token may use. Empty: all names."),
         Field("issuers", ValueType.LIST, "Patterns of the issuers that the token may use. Empty: all issuers."),

@@ -19,7 +19,7 @@ from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import WRITE_PROBLEMS, Nothing, describe_route
-from acme_manager.http_server.requests.auth import require_token
+from acme_manager.http_server.requests.auth import require_agent_token
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
@@ -46,9 +46,9 @@ class DueChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
 async def list_due_checks() -> Response:
     """List the endpoints that a host's agent should check now.
 
-    Requires any scope except `report`. The token of an enrolled host gets only that host's endpoints.
+    Requires any scope except `report` and `view`. The token of an enrolled host gets only that host's endpoints.
     """
-    caller = require_token()
+    caller = require_agent_token()
     host = parse_query(DueChecksQuery).host
     validate_host_name(host)
     due = current_services().endpoints.checker.list_due_for_agent(caller.username, host)
@@ -61,7 +61,7 @@ async def list_due_checks() -> Response:
 @runs_on_leader()
 async def submit_check_result(id: str) -> Response:
     """Report what an agent has seen at an endpoint. The server validates the certificates."""
-    caller = require_token()
+    caller = require_agent_token()
     report = await read_json_body(EndpointProbeReport)
     services = current_services().endpoints
     endpoint = services.registry.endpoints.get(f"{caller.username}/{id}")

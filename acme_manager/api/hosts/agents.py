@@ -55,7 +55,13 @@ from acme_manager.http_server.openapi import (
     Text,
     describe_route,
 )
-from acme_manager.http_server.requests.auth import has_bearer_authorization, require_any_token, require_token
+from acme_manager.http_server.requests.auth import (
+    has_bearer_authorization,
+    refuse_view_only_token,
+    require_agent_token,
+    require_any_token,
+    require_token,
+)
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import (
@@ -185,7 +191,7 @@ async def submit_host_report() -> Response:
     together. A report is kept until the host is removed on the Hosts page. If a host has not reported for seven days,
     its report is considered stale, and can be dropped to make room for other hosts.
     """
-    caller = require_token()
+    caller = require_agent_token()
     report = await read_json_body(AgentHostReport)
     if Scope.READ.is_granted_by(caller.scope):
         report = current_services().activity.reports.with_current_ids(report, caller)
@@ -222,7 +228,7 @@ async def submit_discovered_certificates() -> Response:
     """Submit discovered certificates.
 
     Adds certificates from any CA, such as the results of a network scan, to the discovered certificates. Any
-    scope is sufficient, including `report`.
+    scope except `view` is sufficient, including `report`.
 
     A certificate is removed from that page when no source (such as a scanner) has reported it for 30 days. A
     certificate from a Certificate Transparency log or from the source `files` is removed when it expires. At most
@@ -320,6 +326,8 @@ async def wait_for_change() -> Response:
     request = current_request()
     caller = require_any_token()
     query = parse_query(EventsQuery)
+    if query.host:  # a stream marks that host as connected
+        refuse_view_only_token(caller)
     watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in query.certificate)
     if query.stream:
         return build_event_stream_response(caller, query.digest, watched_keys, seconds=query.stream, host=query.host)
@@ -427,7 +435,7 @@ async def enroll_agent() -> Response:
     params = await read_json_body(HostParams)
     request = current_request()
     codes = current_services().access.host_enrollment
-    existing_token = require_token() if has_bearer_authorization() else None
+    existing_token = require_agent_token() if has_bearer_authorization() else None
     invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
     if params.host:
         validate_host_name(params.host)

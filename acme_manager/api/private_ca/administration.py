@@ -29,7 +29,11 @@ from acme_manager.http_server.openapi import (
     Nothing,
     describe_route,
 )
-from acme_manager.http_server.requests.auth import describe_admin_route, require_token_or_api_key
+from acme_manager.http_server.requests.auth import (
+    describe_admin_route,
+    refuse_view_only_token,
+    require_token_or_api_key,
+)
 from acme_manager.http_server.requests.bodies import read_json_body, read_request_body
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import json_response
@@ -94,12 +98,12 @@ async def restore_revocations(name: str) -> Response:
     when serial numbers in its installed CRL are missing from the server's new CRL. The agent first sends the missing
     numbers in `serials` to learn which of these certificates have merely expired; this step changes nothing. If other
     numbers remain, the agent sends its installed CRL in `crl`, and the server marks the unexpired certificates on that
-    CRL as revoked. Any token may send a CRL, because only a CRL signed by the CA has an effect. The body may be up to
+    CRL as revoked. Any agent may send a CRL, because only a CRL signed by the CA has an effect. The body may be up to
     16 MiB.
     """
     request = current_request()
     request.set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
-    require_token_or_api_key()
+    refuse_view_only_token(require_token_or_api_key())
     params = await _read_restore_revocations_params()
     if bool(params.crl) == bool(params.serials):
         raise InvalidRequest("send either 'serials' or 'crl': exactly one of the two fields is required", "crl")

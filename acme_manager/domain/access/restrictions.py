@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from acme_manager.domain.access.patterns import escape_glob_pattern, list_unmatched_names, matches_any_pattern
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.certificates.confusables import format_did_you_mean, format_did_you_mean_domain
 from acme_manager.domain.certificates.names import Identifier
@@ -21,7 +21,7 @@ _MAX_COMPARED_NAMES = 100  # when looking for a similar name to suggest
 
 def build_administrator_token(owner: str, actor: str = "administrator") -> Token:
     """Return the principal of an administrator who acts for an owner. `actor` identifies the administrator."""
-    return Token(id=actor, token_hash=INTERNAL_TOKEN_HASH, username=owner, scope=tuple(Scope))
+    return Token(id=actor, token_hash=INTERNAL_TOKEN_HASH, username=owner, scope=COMBINABLE_SCOPES)
 
 
 def allows_issuer(patterns: tuple[str, ...], issuer: str) -> bool:

@@ -54,15 +54,18 @@ class Scope(enum.StrEnum):
     READ = "read"
     UPDATE = "update"
     DELETE = "delete"
-    REPORT = "report"  # submit discovered certificates; implied by every other scope
+    REPORT = "report"  # submit discovered certificates; implied by every scope above
+    VIEW = "view"  # only what needs no particular scope, and changes nothing; always a token's only scope
 
     def is_granted_by(self, scopes: Collection[Scope]) -> bool:
         """Return True if these scopes include or imply this scope. All interfaces use this check."""
-        return self in scopes or (self is Scope.REPORT and bool(scopes))
+        return self in scopes or (self is Scope.REPORT and any(scope != Scope.VIEW for scope in scopes))
 
 
 FULL_ACCESS_SCOPES = (Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE)
 """The scopes that together grant all permissions."""
+COMBINABLE_SCOPES = (*FULL_ACCESS_SCOPES, Scope.REPORT)
+"""The scopes that one token can have together, and that people can have."""
 
 
 @attrs.frozen(kw_only=True)
@@ -177,6 +180,11 @@ class Token:
     def is_report_only(self) -> bool:
         """Whether the token may only submit discovered certificates."""
         return set(self.scope) == {Scope.REPORT}
+
+    @property
+    def is_view_only(self) -> bool:
+        """Whether the token can neither change anything nor get a private key. This is fixed at its creation."""
+        return set(self.scope) == {Scope.VIEW}
 
     @property
     def secret_hashes(self) -> Iterator[str]:

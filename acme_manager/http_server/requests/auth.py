@@ -57,6 +57,19 @@ def require_token(scope: Scope | None = None) -> Token:
     return token
 
 
+def require_agent_token() -> Token:
+    """Return the caller's token if it may act as a host's agent. Raises NotAuthenticated, MissingScope."""
+    token = require_token()
+    refuse_view_only_token(token)
+    return token
+
+
+def refuse_view_only_token(token: Token | None) -> None:
+    """Raise MissingScope for a token with the scope `view`. Call this before a change that needs no specific scope."""
+    if token is not None and token.is_view_only:
+        raise MissingScope(Scope.READ)
+
+
 def refuse_report_only_token(token: Token) -> None:
     """Raise MissingScope if the token may only submit discovered certificates."""
     if token.is_report_only:

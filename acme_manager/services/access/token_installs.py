@@ -21,6 +21,8 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
 
     `token` has the requested owner, scopes and patterns. Raises InvalidRequest.
     """
+    if installs and token.is_view_only:
+        raise InvalidRequest("a token with the scope 'view' can't install certificates: use only 'domains'", "scope")
     if installs and Scope.READ not in token.scope:
         raise InvalidRequest("a token with 'installs' needs the scope 'read': add that scope", "scope")
     if installs and len(installs) > _MAX_INSTALLS:

@@ -14,7 +14,7 @@ from acme_manager.domain.access.patterns import (
     validate_name_pattern,
     validate_pattern_complexity,
 )
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.names import clean_pasted_patterns
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import TokenParams
@@ -67,11 +67,7 @@ def check_token_params(params: TokenParams) -> TokenValidity:
     else:
         errors.add_error("username", "missing/empty 'username' parameter: name the owner of the token")
     errors.run_and_collect(_check_token_name, params.token_name)
-    if not params.scope:
-        errors.add_error("scope", f"missing/empty 'scope' parameter: list at least one of {', '.join(Scope)}")
-    for scope in params.scope:
-        if scope not in set(Scope):
-            errors.add_error("scope", f"invalid scope value '{scope}', must be in [{' '.join(Scope)}]")
+    _check_scopes(params, errors)
     if len(params.purpose) > _MAX_PURPOSE_CHARACTERS or not params.purpose.isprintable():
         errors.add_error("purpose", f"'purpose' must be one line with at most {_MAX_PURPOSE_CHARACTERS} characters")
     errors.run_and_collect(_check_rate_limit_window, params.rate_limit_window)
@@ -94,6 +90,14 @@ def check_token_params(params: TokenParams) -> TokenValidity:
     return TokenValidity(lifetime, renewable)
 
 
+def reject_view_scope_change(token: Token, params: TokenParams) -> None:
+    """Raise InvalidRequest if an edit adds or removes `view`: a token with that scope never has access to a key."""
+    if token.is_view_only != (Scope.VIEW in params.scope):
+        raise InvalidRequest(
+            "an existing token can't gain or lose the scope 'view': create a new token, and revoke this token", "scope"
+        )
+
+
 def parse_renewal_period(text: str, duration: str) -> timedelta | None:
     """Return for how long a token with this `duration` may be renewed; None if `text` is empty.
 
@@ -110,6 +114,16 @@ def parse_renewal_period(text: str, duration: str) -> timedelta | None:
         return timedelta(seconds=parse_prometheus_duration(text))
     except (ValueError, OverflowError) as error:
         raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", field) from error
+
+
+def _check_scopes(params: TokenParams, errors: ValidationErrorCollector) -> None:
+    if not params.scope:
+        errors.add_error("scope", f"missing/empty 'scope' parameter: list at least one of {', '.join(Scope)}")
+    for scope in params.scope:
+        if scope not in set(Scope):
+            errors.add_error("scope", f"invalid scope value '{scope}', must be in [{' '.join(Scope)}]")
+    if Scope.VIEW in params.scope and set(params.scope) != {Scope.VIEW}:
+        errors.add_error("scope", "the scope 'view' can't be combined with other scopes: remove 'view' or the others")
 
 
 def _check_token_name(name: str) -> None:

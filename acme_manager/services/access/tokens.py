@@ -64,6 +64,7 @@ from acme_manager.services.access.token_validation import (
     check_token_params,
     normalize_token_params,
     parse_renewal_period,
+    reject_view_scope_change,
 )
 from acme_manager.services.access.token_writer import TokenPathListing, TokenWriter, is_same_token
 from acme_manager.services.access.users import UserDirectory
@@ -80,6 +81,7 @@ _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*----
 _WORD = re.compile(r"(?<![\w.+/-])[\w+/-]{16,200}={0,2}(?![\w.+/=-])")
 _MIN_SECRET_CHARACTERS = 43  # a token's secret is this long, and hardly any other word
 _FORMAT_UPGRADE_TIMEOUT_SECONDS = 5.0  # a cluster that still writes an older format after this has older nodes
+_FIRST_FORMAT_BY_SCOPE = {Scope.REPORT: formats.DISCOVERY, Scope.VIEW: formats.VIEW_SCOPE}
 # These fields stay unchanged with `keep_secret`.
 _SECRET_BOUND_FIELDS = (
     "token_hash",
@@ -596,6 +598,8 @@ class Tokens:
     async def validate_params(self, params: TokenParams, old: Token | None) -> TokenValidity:
         """Check the normalized request for a new token, or for a change of `old`. Raises InvalidRequest, Conflict."""
         validity = await run_in_thread_if(len(params.domains) > MAX_INLINE_PATTERNS, check_token_params, params)
+        if old is not None:
+            reject_view_scope_change(old, params)
         if old is None or old.username != params.username:  # earlier releases accepted such owner names
             keys.reject_reserved_owner(params.username, "username")
             if params.username == SERVER_OWNER:
@@ -609,11 +613,12 @@ class Tokens:
             name=bool(params.token_name),
             installs=bool(params.installs) and not (old and old.installs == params.installs),
         )
-        if Scope.REPORT in params.scope and not self.cluster_supports_format(formats.DISCOVERY):
-            raise Conflict(
-                f"a token can't have the scope '{Scope.REPORT}' while some nodes run an older release: upgrade all "
-                "nodes first"
-            )
+        for scope, first_format in _FIRST_FORMAT_BY_SCOPE.items():
+            if scope in params.scope and not self.cluster_supports_format(first_format):
+                raise Conflict(
+                    f"a token can't have the scope '{scope}' while some nodes run an older release: upgrade all "
+                    "nodes first"
+                )
         return validity
 
     async def _validate_and_store_token(

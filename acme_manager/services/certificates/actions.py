@@ -17,7 +17,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
 from acme_manager.domain.certificates.certificate import (
     CERTIFICATE_FIELDS,
     INTERNAL_TOKEN_HASH,
@@ -79,7 +79,7 @@ _NEW_KEY_ADVICE = (
 )
 
 
-SERVER_CALLER = Token(id=SERVER_OWNER, token_hash=INTERNAL_TOKEN_HASH, username=SERVER_OWNER, scope=tuple(Scope))
+SERVER_CALLER = Token(id=SERVER_OWNER, token_hash=INTERNAL_TOKEN_HASH, username=SERVER_OWNER, scope=COMBINABLE_SCOPES)
 """The caller for certificates of this server itself: it makes their keys whatever `common.server_managed_keys` says."""
 
 

@@ -49,7 +49,7 @@ from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, g
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
-from acme_manager.token_scopes import SCOPE_DESCRIPTIONS, format_viewer_advice
+from acme_manager.token_scopes import SCOPE_DESCRIPTIONS
 from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.web.access.token_coverage import (
     MAX_CHOSEN_CERTIFICATES,
@@ -397,8 +397,11 @@ async def _render_token_form(
         viewer,
         token=token,
         params=params,
-        scope_options=[(scope, scope.capitalize(), description) for scope, description in SCOPE_DESCRIPTIONS.items()],
-        viewer_advice=format_viewer_advice("under Settings > Users"),
+        scope_options=[
+            (scope, scope.capitalize(), description)
+            for scope, description in SCOPE_DESCRIPTIONS.items()
+            if token is None or token.is_view_only == (scope == Scope.VIEW)
+        ],
         coverage=await _preview_coverage(params, token, chosen),
         chosen=chosen,
         unconfirmed=get_unconfirmed_impact(error),
@@ -423,7 +426,7 @@ async def _render_new_secret_page(
 ) -> Response:
     endpoint = current_server_endpoint()
     setup_guides: Sequence[SetupGuide] = ()
-    if certificate is not None and token.granted_access.covers(certificate):
+    if certificate is not None and not token.is_view_only and token.granted_access.covers(certificate):
         setup_guides = build_installation_guides(
             certificate, endpoint, bearer, client_only=await is_client_only_certificate(certificate)
         )

@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.integration.site import csr_for
 from tests.unit.api.served import SOON, Server, open_server
@@ -126,7 +126,7 @@ async def opened(**world: Any) -> AsyncIterator[tuple[Server, GoClient]]:
     """Start a node that has the agent's token hashed with SHA-1, as early Go versions stored it."""
     async with open_server(**world) as server:
         token_hash = hashlib.sha1(SECRET.encode(), usedforsecurity=False).hexdigest()
-        token = Token(id="agent", token_hash=token_hash, username="web", scope=tuple(Scope))
+        token = Token(id="agent", token_hash=token_hash, username="web", scope=COMBINABLE_SCOPES)
         server.api.world.state.tokens.put(token.id, token)
         yield server, GoClient(await server.connect(), server.address)
 

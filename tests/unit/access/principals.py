@@ -17,6 +17,7 @@ class Principal(enum.Flag):
     READ_TOKEN = enum.auto()
     HOST_TOKEN = enum.auto()  # enrolled for the certificate that the requests are about
     REPORT_TOKEN = enum.auto()
+    VIEW_TOKEN = enum.auto()  # its routes are in VIEW_RULES
     ACME_ACCOUNT = enum.auto()
     OTHER_MEMBER = enum.auto()  # of `blog`
     OTHER_TOKEN = enum.auto()
@@ -48,5 +49,5 @@ KEY_READERS = Principal.MEMBER | READING_TOKENS
 """Who may get the certificate's private key."""
 KEY_DOWNLOADERS = KEY_READERS | ADMINISTRATOR
 """Who may get the key from an explicit download. The scene has `admin_key_downloads`."""
-OUTSIDERS = ~VIEWERS
+OUTSIDERS = ~(VIEWERS | Principal.VIEW_TOKEN)
 """Who must learn nothing about the certificate."""

@@ -65,6 +65,7 @@ class Route:
 
 
 PLAIN = Principal.PLAIN_TOKEN
+VIEW = Principal.VIEW_TOKEN
 CERTIFICATE = {"issuer": "test", "domain": DOMAIN}
 NEW_CERTIFICATE = {"issuer": "test", "domain": "new.shop.example"}
 OF_SHOP = {"owner": "shop", **CERTIFICATE}
@@ -268,7 +269,7 @@ HOST_API = (
     # The code is the credential. A host that sends a token has to send a valid one.
     Route(
         "POST /api/v1/invitation/host",
-        ~(ACME_ACCOUNTS | Principal.REPORT_TOKEN),
+        ~(ACME_ACCOUNTS | Principal.REPORT_TOKEN | VIEW),
         json={"code": "{code}"},
         given=scene.given_install_code,
         changes=False,
@@ -991,7 +992,66 @@ PRIVATE_CA = tuple(
     )
 )
 
-ROUTES = (
+VIEW_RULES = {
+    "GET /api/v1/alerts",
+    "GET /api/v1/alerts/<id>",
+    "GET /api/v1/certificate/metadata",
+    "GET /api/v1/certificates",
+    "GET /api/v1/certificates/details",
+    "GET /api/v1/certificates/key-access",
+    "GET /api/v1/cluster",
+    "GET /api/v1/discovery",
+    "GET /api/v1/discovery/<id>",
+    "GET /api/v1/dns",
+    "GET /api/v1/endpoints",
+    "GET /api/v1/endpoints/<id>",
+    "GET /api/v1/events",
+    "GET /api/v1/forecast",
+    "GET /api/v1/health",
+    "GET /api/v1/hosts",
+    "GET /api/v1/hosts/<owner>/<name>",
+    "GET /api/v1/hosts/upgrade",
+    "GET /api/v1/issuers",
+    "GET /api/v1/rate-limits",
+    "GET /api/v1/reports/inventory",
+    "GET /api/v1/search",
+    "GET /api/v1/silences",
+    "GET /api/v1/status",
+    "GET /api/v1/token/self",
+    "GET /api/v1/whoami",
+    "GET /certificates",
+    "GET /ratelimits",
+    "GET /ui/",
+    "GET /ui/certificate",
+    "GET /ui/certificates",
+    "GET /ui/certificates-csv",
+    "GET /ui/cluster",
+    "GET /ui/dns",
+    "GET /ui/endpoint",
+    "GET /ui/endpoints",
+    "GET /ui/events",
+    "GET /ui/find",
+    "GET /ui/finding",
+    "GET /ui/findings",
+    "GET /ui/findings-add",
+    "GET /ui/findings-csv",
+    "GET /ui/fleet",
+    "GET /ui/fleet-part",
+    "GET /ui/health",
+    "GET /ui/host",
+    "GET /ui/hosts",
+    "GET /ui/inventory",
+    "GET /ui/inventory-csv",
+    "GET /ui/issuer",
+    "GET /ui/issuers",
+    "GET /ui/ratelimits",
+    "POST /api/v1/impact",
+    "POST /api/v1/token/self/renew",
+    "POST /ui/logout",
+}
+"""All that a token with the scope `view` may do, besides the public routes."""
+
+_ROWS = (
     *APPROVALS,
     *PRIVATE_CA,
     *CERTIFICATE_API,
@@ -1008,6 +1068,7 @@ ROUTES = (
     *ACCESS_PAGES,
     *ADMINISTRATION_PAGES,
 )
+ROUTES = tuple(attrs.evolve(row, allowed=row.allowed | VIEW) if row.rule in VIEW_RULES else row for row in _ROWS)
 
 LOGIN_ROUTES = {
     "POST /ui/login",

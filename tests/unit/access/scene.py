@@ -77,6 +77,7 @@ _TOKENS: Mapping[Principal, Mapping[str, Any]] = {
     Principal.PLAIN_TOKEN: {},
     Principal.RESTRICTED_TOKEN: {"domains": ("*.dev.shop.example",)},
     Principal.READ_TOKEN: {"scope": (Scope.READ,)},
+    Principal.VIEW_TOKEN: {"scope": (Scope.VIEW,)},
     Principal.REPORT_TOKEN: {"scope": (Scope.REPORT,)},
     Principal.OTHER_TOKEN: {"username": "blog"},
     Principal.ACME_ACCOUNT: {"domains": ("*.shop.example",)},

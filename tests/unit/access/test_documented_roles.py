@@ -25,7 +25,7 @@ PRINCIPALS_BY_COLUMN = {
 # The exceptions have routes or objects of their own.
 REFUSING_CELLS = {"No", "The token itself", "Only the team's contact", "Only alerts about enrolled certificates"}
 SCOPES_BY_CELL = {
-    "Any scope": set(Scope),
+    "Any scope except `view`": set(Scope) - {Scope.VIEW},
     "Any scope except `report`": set(Scope) - {Scope.REPORT},
     **{f"`{scope}`": {scope} for scope in Scope},
 }
@@ -168,6 +168,7 @@ def test_documented_roles_are_those_that_the_routes_allow(action: str) -> None:
     cells = read_permission_matrix()[action]
     documented = {PRINCIPALS_BY_COLUMN[column]: cell not in REFUSING_CELLS for column, cell in cells.items()}
     documented[Principal.READ_TOKEN] = Scope.READ in SCOPES_BY_CELL.get(cells["API token"], ())
+    documented[Principal.VIEW_TOKEN] = Scope.VIEW in SCOPES_BY_CELL.get(cells["API token"], ())
     for rule in RULES_BY_ACTION[action]:
         route = next(route for route in ROUTES if route.rule == rule)
         is_api = " /api/" in rule  # team members use only the web UI
@@ -187,7 +188,7 @@ async def test_documented_scope_is_necessary_and_sufficient(rule, scopes, tmp_pa
     route = next(route for route in ROUTES if route.rule == rule)
     if " /api/" in rule:  # a token with only `report` can't log in
         assert (Principal.REPORT_TOKEN in route.allowed) == (Scope.REPORT in scopes)
-    other_scopes = sorted(set(Scope) - scopes)
+    other_scopes = sorted(set(Scope) - scopes - {Scope.VIEW})
     sufficient_scopes = sorted(scopes - {Scope.REPORT})
     async with open_scene(tmp_path, route.given) as scene:
         if len(scopes) == 1:

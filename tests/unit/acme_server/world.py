@@ -16,7 +16,7 @@ from quart_trio.testing import TrioClient
 
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.config.model import AcmeServerConfig, Flags
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.request_bodies import TokenParams
@@ -111,7 +111,7 @@ class AcmeTestServer:
         return Client(http=self.http)
 
     async def token(self, username: str = "alice", **changes: Any) -> Token:
-        params = {"scope": tuple(Scope), "domains": ("*.example.com", "example.com"), **changes}
+        params = {"scope": COMBINABLE_SCOPES, "domains": ("*.example.com", "example.com"), **changes}
         return (await self.world.tokens.create_token(TokenParams(username=username, **params)))[0]
 
     async def eab(self, token: Token) -> dict[str, str]:

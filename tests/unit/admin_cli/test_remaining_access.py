@@ -17,17 +17,12 @@ def find_advised_command(output: str) -> str:
     return re.search(r": acme-manager (.+)", output)[1]
 
 
-async def test_dashboard_advice_gives_access_without_keys():
+async def test_viewer_has_access_without_keys():
     async with open_cli() as cli:
         api = build_api(cli)
         configure_common(api.services, admin_key_downloads=True)
         admin = await administrator(api)
-        created = await cli.text("token create shop/dash --scope read")
-        assert "private keys" in await cli.text("token show dash")
-        for text in (created, await cli.text("token create --help"), (await admin.get("token-create")).text):
-            assert "Download certificates and private keys" in " ".join(text.split())
-            assert "add a viewer" in " ".join(text.split())
-        command = re.search("'acme-manager (.+?)'", created)[1]
+        command = "user add NAME --role viewer"
         link_page = await admin.submit((await admin.get("users")).form("users"), name="wall")
         for link in ((await cli.run(command)).stdout.strip(), copyable_texts(link_page)[0]):
             window = Browser(api)

@@ -101,15 +101,15 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "token, duration in days as a number": "400 'duration' must be a string, not 30",
         "token, scope as text": "400 'scope' must be a list of strings, not a string",
     },
-    "the list of valid scopes includes the new scope `report`": {
-        "token, bad scope": "400 invalid scope value 'write', must be in [create read update delete report]"
+    "the list of valid scopes includes the new scopes `report` and `view`": {
+        "token, bad scope": "400 invalid scope value 'write', must be in [create read update delete report view]"
     },
     "the owner is needed only if there are several, which are listed": {
         "token, no username": "400 missing 'username': there are several owners, so specify one of new, ops, web"
     },
     "the parameter that is missing is the one that is named": {
         "token, no scope": "400 missing/empty 'scope' parameter: "
-        "list at least one of create, read, update, delete, report"
+        "list at least one of create, read, update, delete, report, view"
     },
     "a token that doesn't exist is told in the same words everywhere": {
         "show a token, unknown": "404 token ID 'none' not found",

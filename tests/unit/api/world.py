@@ -12,7 +12,7 @@ from quart_trio import QuartTrio
 from quart_trio.testing import TrioClient
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, Token, encode_bearer_token, hash_secret
 from acme_manager.http_server.app import ApiLimits
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, open_leader_forwarder
 from acme_manager.http_server.tls.contexts import ServerTlsManager
@@ -36,7 +36,7 @@ class Api:
     def token(self, *scopes: Scope, username: str = "alice", **facts: Any) -> dict[str, str]:
         """Headers of a caller whose token has these scopes, or all of them."""
         id = f"t-{username}-{'-'.join(scopes)}".replace(":", "")
-        token = Token(id=id, token_hash=hash_secret("s"), username=username, scope=scopes or tuple(Scope), **facts)
+        token = Token(id=id, token_hash=hash_secret("s"), username=username, scope=scopes or COMBINABLE_SCOPES, **facts)
         self.world.state.tokens.put(id, token)
         return {"Authorization": f"Bearer {encode_bearer_token(id, 's')}"}
 

@@ -128,6 +128,7 @@ def test_invalid_value_error_says_what_is_expected(tmp_path: Path, key: str, val
         ("owners[0].owner", "a/b", "without slashes"),
         ("owners[0].owner", ".acme-manager", "does not start with a dot"),
         ("owners[0].scope", [], "must have at least one of create, read, update, delete"),
+        ("owners[0].scope", ["view"], "only for API tokens"),
         ("owners[0].scope", ["raed"], "any of create, read, update, delete"),
         ("owners[0].names", [], "omit the setting to allow all domains"),
         ("owners[0].names", ["a b"], "must be domain patterns"),

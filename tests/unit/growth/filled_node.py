@@ -16,6 +16,7 @@ from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import build_api_key_login
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import (
+    COMBINABLE_SCOPES,
     Scope,
     Token,
     encode_bearer_token,
@@ -122,7 +123,7 @@ async def _fill(api: Api, size: int) -> None:
             _add_token(api, f"expired{number}", days_left=-2)
         await _add_approval_request(api, number)
     for token_id in ("caller", ALICE.place["token"]):
-        _add_token(api, token_id, days_left=80, scope=tuple(Scope))
+        _add_token(api, token_id, days_left=80, scope=COMBINABLE_SCOPES)
     _add_token(api, ALICE.place["machine"], days_left=80, purpose="host new.example")
     await api.services.store_shared_changes({})
     found = tuple(

@@ -11,7 +11,7 @@ import trio.testing
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token, hash_secret
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
@@ -29,7 +29,7 @@ from tests.unit.services.world import ALICE, World, certificate_params, open_wor
 EXAMPLE = CertificateId("alice", "test", "example.com")
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 NARROW = attrs.evolve(ALICE, domains=("example.org",))
-BOB = Token(id="t-bob", token_hash=hash_secret("s"), username="bob", scope=tuple(Scope))
+BOB = Token(id="t-bob", token_hash=hash_secret("s"), username="bob", scope=COMBINABLE_SCOPES)
 
 
 def held(step: str, go: trio.Event) -> Callable[[str], Awaitable[None]]:

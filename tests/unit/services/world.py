@@ -18,7 +18,7 @@ from acme_manager.config.model import CommonConfig, Config, DnsConfig, Flags, Is
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token, hash_secret
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, TokenBucketLimit
 from acme_manager.domain.request_bodies import TokenParams
@@ -61,7 +61,7 @@ from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
-ALICE = Token(id="t-alice", token_hash=hash_secret("s"), username="alice", scope=tuple(Scope))
+ALICE = Token(id="t-alice", token_hash=hash_secret("s"), username="alice", scope=COMBINABLE_SCOPES)
 
 
 def settings_with(common: CommonConfig, *issuers: IssuerConfig) -> Settings:

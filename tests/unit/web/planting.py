@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.config.stored_issuer import IssuerParams
-from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, Token, hash_secret
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -169,7 +169,7 @@ async def _plant(api: Api, things: OwnerData) -> None:
         id=mark("token"),
         token_hash=hash_secret("zqhidden"),
         username=owner,
-        scope=tuple(Scope),
+        scope=COMBINABLE_SCOPES,
         domains=("*" + things.domain("glob"), "*" + things.domain("issued")),
     )
     world.state.tokens.put(token.id, token)

@@ -126,3 +126,13 @@ function setUpForms() {
     if ([...form.elements].some(isEdited)) form.dispatchEvent(new Event("input"));
   }
 }
+
+// In a group with `data-exclusive`, the checkbox with that value and the other checkboxes clear each other.
+document.addEventListener("change", ({ target }) => {
+  const group = target.closest("[data-exclusive]");
+  if (!group || !target.checked) return;
+  for (const checkbox of group.querySelectorAll("input")) {
+    const isConflict = [target.value, checkbox.value].includes(group.dataset.exclusive);
+    if (checkbox !== target && isConflict) checkbox.checked = false;
+  }
+});

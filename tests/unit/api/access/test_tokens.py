@@ -102,7 +102,7 @@ async def test_self_without_bearer_token_is_treated_as_id() -> None:
         ({"username": ""}, "missing/empty 'username' parameter"),
         (
             {"username": "bob", "scope": ["admin"]},
-            "invalid scope value 'admin', must be in [create read update delete report]",
+            "invalid scope value 'admin', must be in [create read update delete report view]",
         ),
         ({"username": "bob", "scope": "read"}, "'scope' must be a list of strings, not a string"),
         ({**TOKEN_BODY, "rate_limit_max_requests": -1}, "rate_limit_max_requests must be non-negative"),

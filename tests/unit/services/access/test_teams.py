@@ -11,7 +11,7 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import COMBINABLE_SCOPES
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
@@ -99,10 +99,10 @@ async def test_token_chains_cannot_widen_team_limits() -> None:
     patterns = (*names, "*", "*.example", "?.shop.example")
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.services.access.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
-        token, _ = await world.tokens.create_token(token_params(username="alice", scope=tuple(Scope)))
+        token, _ = await world.tokens.create_token(token_params(username="alice", scope=COMBINABLE_SCOPES))
         for _ in range(60):
             domains = tuple(chance.sample(patterns, chance.randrange(3)))
-            change = token_params(id=token.id, username="alice", scope=tuple(Scope), domains=domains)
+            change = token_params(id=token.id, username="alice", scope=COMBINABLE_SCOPES, domains=domains)
             make = world.tokens.replace_token if chance.random() < 0.5 else world.tokens.create_token
             token, _ = await make(change)
             name, issuer = chance.choice(names), chance.choice(("test", "other"))

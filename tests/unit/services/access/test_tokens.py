@@ -188,7 +188,11 @@ async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> No
         ({"username": "../root"}, "username", "invalid 'username' parameter"),
         ({"username": ".acme-manager"}, "username", "so it can't have certificates; choose another name"),
         ({"scope": ()}, "scope", "missing/empty 'scope' parameter"),
-        ({"scope": ("root",)}, "scope", "invalid scope value 'root', must be in [create read update delete report]"),
+        (
+            {"scope": ("root",)},
+            "scope",
+            "invalid scope value 'root', must be in [create read update delete report view]",
+        ),
         ({"rate_limit_window": "1x"}, "rate_limit_window", "invalid rate_limit_window '1x'"),
         ({"rate_limit_max_requests": -1}, "rate_limit_max_requests", "must be non-negative"),
         ({"duration": "1.5h"}, "duration", "invalid duration for 'expires' parameter"),

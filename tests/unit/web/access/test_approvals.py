@@ -8,7 +8,7 @@ import pytest
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Scope, hash_secret
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, hash_secret
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.services.world import open_world, token_params
@@ -150,7 +150,9 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
         await api.services.access.teams.save_team("pay", PROTECTING)
-        token, bearer = await api.services.access.tokens.create_token(token_params(username="shop", scope=tuple(Scope)))
+        token, bearer = await api.services.access.tokens.create_token(
+            token_params(username="shop", scope=COMBINABLE_SCOPES)
+        )
         shop = await Browser(api).log_in(bearer)
         pending = await shop.follow(await request_certificate(shop))
         if event == "token revoked":

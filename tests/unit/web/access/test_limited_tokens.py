@@ -12,7 +12,7 @@ import trio.testing
 
 from acme_manager.config.ui import OidcConfig, resolve_login_rights
 from acme_manager.domain.access.session import OidcIdentity, OidcOwner
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
@@ -46,7 +46,7 @@ API = (
 
 async def member(api: Api) -> Browser:
     """Log in a single sign-on user whose group has the same restrictions."""
-    entry = OidcOwner("blog", "alice", tuple(Scope), ("mine*",))
+    entry = OidcOwner("blog", "alice", COMBINABLE_SCOPES, ("mine*",))
     config = OidcConfig(issuer_url="https://login.test", client_id="acme", owners=(entry,))
     configure(api, oidc=config)
     identity = OidcIdentity(subject="1", username="ann", groups=("blog",))

@@ -12,7 +12,7 @@ from joserfc.jwk import KeySet
 
 from acme_manager.domain.access.session import OidcOwner
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope
 from acme_manager.errors import StorageUnavailable
 from acme_manager.oidc.id_token import verify_and_decode_jwt
 from acme_manager.web.access.login import MAX_SEALED_COOKIE_LENGTH
@@ -185,7 +185,7 @@ async def test_user_without_mapped_group_is_refused_with_reason() -> None:
 
 
 async def test_malicious_username_does_not_become_an_owner() -> None:
-    async with open_sso_site(attrs.evolve(OIDC, owners=(), own_username_scope=tuple(Scope))) as site:
+    async with open_sso_site(attrs.evolve(OIDC, owners=(), own_username_scope=COMBINABLE_SCOPES)) as site:
         for name in ("../web", "web/x", "<script>/", "a\x00b", " a", ".a"):
             site.provider.claims |= {"groups": [], "preferred_username": name}
             page = await site.come_back(await site.begin())
