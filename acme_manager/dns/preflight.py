@@ -125,7 +125,7 @@ async def _check_providers_for_target(
     ]
 
 
-def _make_unusable_provider_finding(error: DnsFailed, credentials: str) -> PreflightResult:
+def _make_unusable_provider_finding(error: DnsFailed, credentials: str, record_name: str) -> PreflightResult:
     if error.cause == "unavailable":
         remedy = "check the DNS provider's address, and that the server can reach the provider"
         return PreflightResult(check=DNS_01_TYPE, ok=None, detail=str(error), remedy=remedy)
@@ -133,8 +133,14 @@ def _make_unusable_provider_finding(error: DnsFailed, credentials: str) -> Prefl
         remedy = f"correct the DNS credentials '{credentials}' on the DNS providers page (needs administrator rights)"
     else:
         remedy = "correct the DNS provider's settings in the server's configuration (needs administrator rights)"
+    domain = record_name.partition("_acme-challenge.")[2]
     return PreflightResult(
-        check=DNS_01_TYPE, ok=False, detail=str(error), remedy=remedy, failed_credentials=credentials
+        check=DNS_01_TYPE,
+        ok=False,
+        detail=str(error),
+        remedy=remedy,
+        failed_credentials=credentials,
+        rejected_domains=(domain,) if error.cause == "credentials" else (),
     )
 
 
@@ -144,7 +150,7 @@ async def _check_provider_hosts_zone(
     try:
         provider = await solver.get_provider_for_binding(binding, target)
     except DnsFailed as error:
-        return _make_unusable_provider_finding(error, binding.credentials)
+        return _make_unusable_provider_finding(error, binding.credentials, name)
     zone = await factory.lookup.find_zone(target)
     missing = find_unregistered_domain(target, zone)
     if missing:
@@ -161,7 +167,7 @@ async def _check_provider_hosts_zone(
         hosted_zone = await provider.find_hosted_zone(target)
     except DnsFailed as error:
         if error.cause != "zone":
-            return _make_unusable_provider_finding(error, binding.credentials)
+            return _make_unusable_provider_finding(error, binding.credentials, name)
         remedy = format_unhosted_zone_advice(name, zone)
         return PreflightResult(check=DNS_01_TYPE, ok=False, detail=f"{location}, but {error}", remedy=remedy)
     if hosted_zone != zone:

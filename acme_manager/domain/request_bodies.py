@@ -251,6 +251,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     `remedy` is the advice after a failure. `record` is a DNS record that would fix it, as a line of a zone file.
     `zone_without_credentials` is the zone for which an administrator must add DNS credentials.
     `failed_credentials` names the DNS credentials that an administrator must correct.
+    `rejected_domains` are the names for which the DNS provider has rejected these credentials.
     """
 
     check: str
@@ -260,15 +261,23 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     record: str = ""
     zone_without_credentials: str = ""
     failed_credentials: str = ""
+    rejected_domains: tuple[str, ...] = ()
 
 
 def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> list[PreflightResult]:
     """Combine equal results for several names into one result, with the names in front of its detail."""
     names: dict[PreflightResult, list[str]] = {}
+    rejected_domains: dict[PreflightResult, list[str]] = {}
     for name, result in results:
-        names.setdefault(result, []).append(name)
+        common = msgspec.structs.replace(result, rejected_domains=())
+        names.setdefault(common, []).append(name)
+        rejected_domains.setdefault(common, []).extend(result.rejected_domains)
     return [
-        msgspec.structs.replace(result, detail=f"{format_truncated_name_list(affected_names)}: {result.detail}")
+        msgspec.structs.replace(
+            result,
+            detail=f"{format_truncated_name_list(affected_names)}: {result.detail}",
+            rejected_domains=tuple(rejected_domains[result]),
+        )
         for result, affected_names in names.items()
     ]
 

@@ -318,6 +318,7 @@ def make_services(
         tlsa,
         endpoints,
         acme_clients,
+        impact.holders,
     )
     receivers = ReceiverStore(deps)
     silencer = Silencer(store=Silences(deps), audit=audit)
@@ -395,7 +396,12 @@ def make_services(
         installation_size=InstallationSize(deps),
         preflight=preflight,
         renewal_previewer=RenewalPreviewer(
-            certificates=lifecycle.actions, acceptance=issuing.acceptance, analyzer=impact, preflight=preflight
+            certificates=lifecycle.actions,
+            acceptance=issuing.acceptance,
+            analyzer=impact,
+            preflight=preflight,
+            settings=context.settings,
+            dns_status=issuing.dns_status,
         ),
         private_cas=private_cas,
         notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers, silencer),

@@ -20,11 +20,12 @@ from acme_manager.admin_cli.commands import (
     certificate_revocation,
 )
 from acme_manager.admin_cli.commands.certificate_lookup import (
+    can_dismiss_alert,
     certificate_argument,
     find_certificate_or_order,
     format_certificate_command,
 )
-from acme_manager.admin_cli.errors import ApiError, ExitCode
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.options import (
@@ -57,6 +58,9 @@ from acme_manager.admin_cli.text import (
     format_time_with_distance,
     format_value,
 )
+
+_MAX_SHORT_LIST_ROWS = 20
+_MAX_FAILED_REQUESTS = 5
 
 
 def _describe_issuer(certificate: JsonObject) -> str:
@@ -165,10 +169,32 @@ def list_certificates(
         merge_status_columns({**_COLUMNS, "Domain": "domain"} if has_names else _COLUMNS),
         empty="No certificates.",
     )
+    is_complete = not limit and not any(query.values())
+    if is_complete and not session.json and len(certificates) <= _MAX_SHORT_LIST_ROWS:
+        _print_failed_first_requests(session, certificates)
     key_type = filters["key_type"]
     if key_type and session.client.get_all("/discovery", {"key_type": key_type}, limit=1):
         discovery_command = format_command("discovery", "list", "--key-type", key_type)
         print_note(f"Discovered certificates have this key type too. Run: {discovery_command}")
+
+
+def _print_failed_first_requests(session: Session, certificates: Sequence[JsonObject]) -> None:
+    """Point to the failed requests that have left no certificate, given the complete list of certificates."""
+    try:
+        alerts = session.client.get_all("/alerts")
+    except CliError:  # the list is correct without this note
+        return
+    listed_ids = {certificate["id"] for certificate in certificates}
+    failed_ids = dict.fromkeys(
+        affected["id"]
+        for alert in alerts
+        if can_dismiss_alert(alert)
+        for affected in alert["certificates"]
+        if affected["id"] not in listed_ids
+    )
+    for failed_id in list(failed_ids)[:_MAX_FAILED_REQUESTS]:
+        command = format_certificate_command("show", failed_id)
+        print_note(f"The request for {format_id(failed_id)} has failed. To see why, run: {command}")
 
 
 @group.command(

@@ -121,15 +121,19 @@ def find_certificate(client: ApiClient, certificate: str, owner: str | None, iss
     raise CertificateNotFound(f"no certificate has the name or primary domain '{certificate}'", advice)
 
 
+def can_dismiss_alert(alert: JsonObject) -> bool:
+    """Return True if an alert has failed requests that the caller may dismiss."""
+    return any(action["name"] == "dismiss" for action in alert["actions"])
+
+
 def _explain_absence(client: ApiClient, certificate: str, owner: str | None, issuer: str | None) -> str:
     """Return the next step for a failed request or a deleted certificate; otherwise an empty string."""
     for alert in client.get_all("/alerts"):
         ids = [affected["id"] for affected in alert["certificates"]]
-        can_dismiss = any(action["name"] == "dismiss" for action in alert["actions"])
-        if can_dismiss and select_certificate(ids, certificate, owner, issuer):
+        if can_dismiss_alert(alert) and select_certificate(ids, certificate, owner, issuer):
             requests = format_count(alert["certificate_count"], "failed request")
             dismiss = format_command("alert", "dismiss", alert["id"])
-            return f"The request has failed. To remove {requests}, run: {dismiss}"
+            return f"The request has failed. Fix the cause and request it again. To remove {requests}, run: {dismiss}"
     ids = list_readable_ids(client, "/certificates/deleted", {"owner": owner, "q": certificate})
     deleted = select_certificate(ids, certificate, owner, issuer)
     if deleted is None:

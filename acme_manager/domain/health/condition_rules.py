@@ -377,7 +377,10 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     outdated_hosts = _format_host_names(
         [names for status, names in overdue.items() if status.is_outdated], excluded=set(inputs.never_delivered)
     )
-    unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
+    mismatched_hosts = inputs.hosts_with_removed_names if HostDeploymentStatus.NOT_SERVED in overdue else ()
+    unserved_hosts = _format_host_names(
+        [overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered], excluded=set(mismatched_hosts)
+    )
     revoked_hosts = _format_host_names([inputs.hosts_with_revoked])
     untrusted_hosts = _format_host_names([inputs.hosts_with_untrusted])
     leaked_key_hosts = _format_host_names([inputs.hosts_with_leaked_key])
@@ -390,6 +393,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         f"The certificate on {revoked_hosts} is revoked." if revoked_hosts else "",
         f"The certificate on {untrusted_hosts} has no valid path to a trusted root." if untrusted_hosts else "",
         f"The key on {leaked_key_hosts} was reported as compromised." if leaked_key_hosts else "",
+        _describe_removed_names(inputs) if mismatched_hosts else "",
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:
@@ -406,6 +410,12 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         advice=get_deployment_advice(overdue),
         runbook_key=next(status.value for status in HostDeploymentStatus if status in overdue),
     )
+
+
+def _describe_removed_names(inputs: ConditionInputs) -> str:
+    hosts = _format_host_names([inputs.hosts_with_removed_names])
+    names = format_truncated_name_list(inputs.removed_names)
+    return f"The certificate no longer covers {names}, so a site on {hosts} has a hostname mismatch."
 
 
 def _format_host_names(groups: Sequence[Collection[str]], excluded: Collection[str] = ()) -> str:

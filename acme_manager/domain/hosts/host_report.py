@@ -86,9 +86,14 @@ class ServedCertificateProbe:
         return [] if self.ok else parse_names_with_wrong_certificate(self.why)
 
     @property
+    def removed_names(self) -> list[str]:
+        """The names that were removed from this certificate, but for which the service still has a site."""
+        return [] if self.ok else _REMOVED_NAME_SITE.findall(self.why)
+
+    @property
     def failing_sites(self) -> list[str]:
         """The sites that get another certificate, or whose name was removed from this certificate."""
-        return [] if self.ok else [*self.names_with_wrong_certificate, *_REMOVED_NAME_SITE.findall(self.why)]
+        return [*self.names_with_wrong_certificate, *self.removed_names]
 
     @property
     def end(self) -> datetime | None:

@@ -24,6 +24,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_untrusted_version: bool = False  # the same for an earlier version whose chain clients reject
     has_leaked_version: bool = False  # the same for an earlier version whose key is compromised
     lacks_chain: bool = False  # serves the certificate without its intermediate
+    removed_names: tuple[str, ...] = ()  # the host's sites whose names the certificate no longer has
     predecessor_expiry: datetime | None = None  # of the old certificate that the host serves
 
 
@@ -39,23 +40,18 @@ def _place_by_status(deployment: CountedDeployment) -> Mapping[HostDeploymentSta
 
 
 def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
-    places = dict[str, object]()
-    if deployment.is_unknown:
-        places["unknown"] = deployment.host
-    if deployment.is_outdated:
-        places["outdated"] = deployment.host
-    if deployment.is_not_served:
-        places["not served"] = deployment.host
-    if deployment.has_revoked_version:
-        places["revoked"] = deployment.host
-    if deployment.has_untrusted_version:
-        places["untrusted"] = deployment.host
-    if deployment.has_leaked_version:
-        places["leaked"] = deployment.host
-    if deployment.lacks_chain:
-        places["no chain"] = deployment.host
-    if deployment.is_never_delivered:
-        places["never delivered"] = deployment.host
+    problems = {
+        "unknown": deployment.is_unknown,
+        "outdated": deployment.is_outdated,
+        "not served": deployment.is_not_served,
+        "revoked": deployment.has_revoked_version,
+        "untrusted": deployment.has_untrusted_version,
+        "leaked": deployment.has_leaked_version,
+        "no chain": deployment.lacks_chain,
+        "removed names": bool(deployment.removed_names),
+        "never delivered": deployment.is_never_delivered,
+    }
+    places: dict[str, object] = {problem: deployment.host for problem, applies in problems.items() if applies}
     if deployment.predecessor_expiry is not None:
         places["predecessor"] = (deployment.predecessor_expiry, deployment.host)
     return places
@@ -124,6 +120,17 @@ class DeploymentTotals:
     def hosts_without_chain(self) -> Sequence[str]:
         """The sorted names of the hosts that serve the certificate without its intermediate."""
         return self._by_problem.sort_keys.get("no chain", ())
+
+    @property
+    def hosts_with_removed_names(self) -> Sequence[str]:
+        """The sorted names of the hosts that still have a site for a name that was removed from the certificate."""
+        return self._by_problem.sort_keys.get("removed names", ())
+
+    @property
+    def removed_names(self) -> Sequence[str]:
+        """The removed names that the first of `hosts_with_removed_names` reports."""
+        deployments = self._by_problem.get("removed names")
+        return deployments[0].removed_names if deployments else ()
 
     @property
     def never_delivered(self) -> Sequence[str]:

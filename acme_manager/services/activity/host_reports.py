@@ -29,6 +29,7 @@ from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
+from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
@@ -36,6 +37,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     validate_host_report,
 )
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
@@ -376,6 +378,7 @@ class HostReportRegistry:
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
         is_outdated = self.is_outdated(installed, certificate)
+        failed_probe = installed.served if status is HostDeploymentStatus.NOT_SERVED and not is_outdated else None
         return CountedDeployment(
             host=host.report.host,
             status=status,
@@ -386,6 +389,7 @@ class HostReportRegistry:
             has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
             has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),
             lacks_chain=installed.lacks_chain,
+            removed_names=tuple(failed_probe.removed_names) if failed_probe else (),
             predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
 
@@ -410,6 +414,19 @@ class HostReportRegistry:
         if outdated or installed.unseen or is_probe_stale or host.disconnected_at:
             return HostDeploymentStatus.UNSEEN
         return HostDeploymentStatus.CURRENT if served else HostDeploymentStatus.INSTALLED
+
+    def serves_other_certificates_for(self, host: HostReport, certificate: Certificate, names: Iterable[str]) -> bool:
+        """Return True if a host is verified to serve managed certificates, other than this one, for all the names."""
+        served_names = set[str]()
+        for installed in host.report.certificates:
+            if installed.served is None:
+                continue
+            other = self.serials.certificates.get(installed.build_certificate_key(host.owner))
+            if other is None or other.key == certificate.key:
+                continue
+            if self.deployment_state(host, installed, other) is HostDeploymentStatus.CURRENT:
+                served_names.update(collect_certificate_names(other.domain, other.san))
+        return bool(served_names) and all(is_name_covered(served_names, name) for name in names)
 
     def has_unconfirmed_deployment(self, certificate: Certificate) -> bool:
         """Return whether any host that reports a certificate is not confirmed to have and serve it."""

@@ -11,11 +11,11 @@ from acme_manager.domain.problems.visibility import Subject
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.object_ids import shorten_id
 from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.impact.losses import CertificateLosses, LossKind
+from acme_manager.services.impact.losses import CertificateLosses, LossKind, list_missing_names
 
 
 async def find_lost_names(state: NodeState) -> Iterable[Problem]:
-    """Return the certificates in use that have lost names."""
+    """Return the certificates in use that have lost names, unless other certificates have taken over the names."""
     return [
         Problem(
             key=f"lost names {certificate.key}",
@@ -27,6 +27,7 @@ async def find_lost_names(state: NodeState) -> Iterable[Problem]:
             fix=Fix(build_certificate_page_url(certificate.id)),
         )
         for certificate, loss in await CertificateLosses(state.sources.deps, LossKind.NAMES).list_active()
+        if not await state.sources.holders.have_names_moved(certificate, list_missing_names(certificate, loss))
     ]
 
 

@@ -29,6 +29,7 @@ from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.impact.holders import HolderFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -50,6 +51,7 @@ class ProblemSources:
     approvals: Approvals
     attempts: IssuanceAttemptLog
     fetches: CertificateFetchLog
+    holders: HolderFinder
     failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once
     # The problems of each host, with the time at which they were found. A host gets a new row when it changes.
     host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Mapping[HostGroupKey, Sequence[Problem]]]] = attrs.field(

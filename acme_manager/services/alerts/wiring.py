@@ -20,6 +20,7 @@ from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.health.wiring import HealthServices
+from acme_manager.services.impact.holders import HolderFinder
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
@@ -51,6 +52,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     tlsa: TlsaMonitor,
     endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
+    holders: HolderFinder,
 ) -> AlertServices:
     """Create the alert services from all sources of alerts."""
     context = deps.context
@@ -89,6 +91,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
         attempts=activity.attempts,
+        holders=holders,
         fetches=activity.fetches,
     )
     for rule in RULES:

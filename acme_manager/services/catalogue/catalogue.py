@@ -300,6 +300,8 @@ class CatalogueRowCache:
             hosts_with_leaked_key=deployments.hosts_with_leaked_key if has_outdated_hosts else (),
             hosts_with_untrusted=deployments.hosts_with_untrusted if has_outdated_hosts else (),
             hosts_without_chain=deployments.hosts_without_chain,
+            hosts_with_removed_names=deployments.hosts_with_removed_names,
+            removed_names=deployments.removed_names,
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
             endpoint_evidence=self.health.endpoint_verifier(certificate),
             attempt=self.attempts.get(certificate.id.key),
@@ -601,6 +603,11 @@ class CertificateCatalogue:
             cached = (version, await compute(rows))
             cache[access] = cached
         return cached[1]
+
+    async def list_failed_first_requests(self, access: CertificateAccessFilter, limit: int) -> list[CertificateId]:
+        """Return the IDs of the latest failed requests that have left no certificate."""
+        now = await self._rows.refresh_dirty_rows()
+        return [work.id for work in self._list_failed_requests(access, now, limit) if work.attempt.outcome != "removed"]
 
     def _list_failed_requests(
         self, access: CertificateAccessFilter, now: datetime, limit: int

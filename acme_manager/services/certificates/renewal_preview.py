@@ -14,8 +14,10 @@ from acme_manager.errors import AccessDenied, Conflict, InputRejected
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Impact
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.orders.acceptance import OrderAcceptance
 from acme_manager.services.preflight.check import PreflightChecker
+from acme_manager.services.settings import Settings
 
 
 @attrs.frozen(kw_only=True)
@@ -39,6 +41,8 @@ class RenewalPreviewer:
     acceptance: OrderAcceptance
     analyzer: ImpactAnalyzer
     preflight: PreflightChecker
+    settings: Settings
+    dns_status: DnsStatusRecords
 
     async def preview(self, caller: Token | None, current: Certificate, *, preflight: bool) -> RenewalPreview:
         """Check a renewal for a caller who may change the certificate, or (None) for an administrator.
@@ -52,7 +56,9 @@ class RenewalPreviewer:
             return RenewalPreview(findings=[PreflightResult(check="renewal", ok=False, detail=str(error))])
         verdict = await self.acceptance.preview(requested)
         refused = self.acceptance.list_refused_flaws(current)
+        credentials = self.settings.config.dns_credentials
         findings = await self.preflight.check_renewal(caller, requested, current) if preflight else []
+        self.dns_status.record_renewal_test(credentials, findings)
         findings += _describe_version_check(verdict, refused)
 
         expected = Verdict(flaws=[*verdict.blocking, *verdict.tolerated])

@@ -40,6 +40,7 @@ from acme_manager.services.impact.model import (
     Impact,
     ImpactAction,
     PossibleDependent,
+    ReplacedDependent,
     VersionUsage,
     build_impact,
     build_missing_impact,
@@ -256,6 +257,9 @@ class ImpactAnalyzer:
                     dependents.append(holder.predict(REVOKED_WITHOUT_TOKEN, now))
                 elif action is ImpactAction.REPLACE and can_recover and not holder.is_connected:
                     dependents.append(holder.predict(REVOKED_UNTIL_NEXT_RUN, now))
+                elif action is ImpactAction.DELETE and self.holders.is_replaced_on_host(holder):
+                    effect = outage.recovery if can_recover else outage.text
+                    dependents.append(ReplacedDependent(**asdict(holder.to_dependent(effect, None))))
                 else:
                     dependents.append(holder.predict(outage, now, can_recover=can_recover))
         return dependents

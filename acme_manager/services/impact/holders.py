@@ -15,6 +15,7 @@ from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
+from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
@@ -57,6 +58,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     - `follows_rename`: its agent finds the certificate under another name, and its token keeps the access.
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
     - `is_manual_copy`: a person has downloaded the files, so a new version changes nothing before their expiry.
+    - `is_only_installed`: its agent knows no service that serves the certificate.
     """
 
     kind: DependentKind
@@ -72,6 +74,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     follows_rename: bool = False
     orders_again: bool = False
     is_manual_copy: bool = False
+    is_only_installed: bool = False
 
     def get_earliest_expiry(self, now: datetime) -> datetime:
         """Return when the first of its versions expires. An unknown expiry can be at any time, so it counts as now."""
@@ -180,6 +183,23 @@ class HolderFinder:
             if not is_agent and not is_former_agent and not fetch.by.startswith("ACME account"):
                 yield fetch
 
+    def is_replaced_on_host(self, holder: Holder) -> bool:
+        """Return True if a host serves other certificates for all names of a certificate that no service serves."""
+        certificate = holder.certificate
+        host = self.reports.all_reports().get(f"{certificate.owner}/{holder.name}")
+        if host is None or not holder.is_only_installed:
+            return False
+        names = collect_certificate_names(certificate.domain, certificate.san)
+        return self.reports.serves_other_certificates_for(host, certificate, names)
+
+    async def have_names_moved(self, certificate: Certificate, names: Sequence[str]) -> bool:
+        """Return True if all hosts serve other certificates for these names, and no API client has the certificate."""
+        hosts = self.reports.hosts_with_certificate(certificate.id)
+        async for host, _ in CooperativeIterator(hosts):
+            if not self.reports.serves_other_certificates_for(host, certificate, names):
+                return False
+        return bool(hosts) and all(client.is_manual_copy for client in self.iter_api_clients(certificate))
+
     def list_holdings_of_host(
         self, host: HostReport, certificates: ObservableTable[Certificate], now: datetime
     ) -> list[Holder]:
@@ -223,6 +243,7 @@ class HolderFinder:
             token_ids=host.senders,
             installs_new_versions=is_online and can_read and versions.keys() == {normalize_serial(certificate.serial)},
             is_connected=host.keeps_stream and not host.disconnected_at,
+            is_only_installed=served is None and not installed.unseen,
             follows_rename=installed.only_installs and can_read_renamed,
             orders_again=is_online and installed.listed and self._can_request_again(tokens, certificate),
         )

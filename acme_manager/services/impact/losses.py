@@ -64,6 +64,12 @@ CERTIFICATE_LOSSES = Declaration[CertificateLoss](
 )
 
 
+def list_missing_names(certificate: Certificate, loss: CertificateLoss) -> list[str]:
+    """Return the lost names that have not been added to the certificate again."""
+    names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
+    return [name for name in loss.names if not is_name_covered(names, name)]
+
+
 class CertificateLosses:
     """The losses of one kind, by certificate key. Every node reads the losses; only the leader writes."""
 
@@ -78,10 +84,16 @@ class CertificateLosses:
             return
         active = {certificate.key: loss for certificate, loss in await self.list_active()}
         kept = dict(islice({**losses, **active}.items(), _MAX_LOSSES_PER_KIND))
+        changed_keys = kept.keys() - active.keys()
+        if self._kind is LossKind.NAMES:  # the earlier names may have moved to another certificate, and have no alert
+            for key in losses.keys() & active.keys():
+                names = (*losses[key].names[: _MAX_NAMES_PER_LOSS - 1], *active[key].names)
+                kept[key] = replace(losses[key], names=tuple(dict.fromkeys(names)))
+                changed_keys.add(key)
         with suppress(Unavailable):  # no longer the leader; the caller still gets the impact
             for key in self._read_all().keys() - kept.keys():
                 self._records.remove(f"{self._kind}/{key}")
-            for key in kept.keys() - active.keys():
+            for key in changed_keys:
                 self._records.put(
                     f"{self._kind}/{key}", replace(kept[key], names=kept[key].names[:_MAX_NAMES_PER_LOSS])
                 )
@@ -109,8 +121,7 @@ class CertificateLosses:
     def _lacks_names(self, certificate: Certificate, loss: CertificateLoss) -> bool:
         if abs(self._deps.clock.now() - loss.at) >= _NAME_LOSS_DURATION:
             return False
-        names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
-        return not all(name in names or is_name_covered(names, name) for name in loss.names)
+        return bool(list_missing_names(certificate, loss))
 
     def _lacks_credentials(self, certificate: Certificate, loss: CertificateLoss) -> bool:
         if certificate.serial != loss.serial or certificate.http_challenge:  # renewed, or no longer meant for DNS-01

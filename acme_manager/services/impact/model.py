@@ -79,6 +79,10 @@ class PossibleDependent(Dependent, frozen=True):
     """A dependent whose outage depends on facts that the server lacks, such as the names that clients request."""
 
 
+class ReplacedDependent(Dependent, frozen=True):
+    """A host that has the certificate's files, but serves other certificates for all of its names."""
+
+
 class Impact(msgspec.Struct, frozen=True, kw_only=True):
     """What an action on one object affects, according to the last reports, orders and downloads.
 
@@ -176,11 +180,15 @@ def _summarize(
             if missing_evidence
             else _NOT_IN_USE_SUMMARY
         )
-    sentences = ["In use."]
+    users = [dependent for dependent in dependents if not isinstance(dependent, ReplacedDependent)]
+    sentences = ["In use."] if users else []
     for kind, prefix in _SUMMARY_PREFIXES.items():
-        labels = dict.fromkeys(dependent.label for dependent in dependents if dependent.kind is kind)
+        labels = dict.fromkeys(dependent.label for dependent in users if dependent.kind is kind)
         if labels:
             sentences.append(f"{prefix}: {format_truncated_name_list(labels)}.")
+    idle_hosts = dict.fromkeys(dependent.name for dependent in dependents if isinstance(dependent, ReplacedDependent))
+    if idle_hosts:
+        sentences.append(f"Installed on {format_truncated_name_list(idle_hosts)}, but not seen in use there.")
     if outage_at is None:
         sentences.append("No lasting outage is expected.")
     else:

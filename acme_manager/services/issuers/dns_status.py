@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Literal
@@ -14,6 +14,7 @@ from acme_manager.dns.challenge import TxtRecord, is_within_zone
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.relations import HISTORY
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import DnsFailed, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
@@ -139,6 +140,18 @@ class DnsStatusRecords:
         _remove_result(self._orders, tested.name)
         if result.ok:
             _remove_result(self._failures, f"{tested.name}/{UNKNOWN_ZONE}")
+
+    def record_renewal_test(
+        self, credentials_at_start: Mapping[str, DnsCredentials], results: Iterable[PreflightResult]
+    ) -> None:
+        """Publish the rejections in a renewal test. That test writes no record, so its success ends no failure."""
+        for result in results:
+            credentials = credentials_at_start.get(result.failed_credentials)
+            if credentials is None:
+                continue
+            domains_by_zone = {_find_zone(credentials, domain): domain for domain in result.rejected_domains}
+            for domain in domains_by_zone.values():
+                self.record_test(credentials, domain, result.detail)
 
     def record_order(
         self, credentials_at_start: Mapping[str, DnsCredentials], record: TxtRecord, error: DnsFailed | None

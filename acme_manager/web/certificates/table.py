@@ -46,13 +46,14 @@ from acme_manager.web.access.approvals import list_queued_request_rows
 from acme_manager.web.access.login import set_cookie
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.bulk_operations import quote_owner_name
-from acme_manager.web.rendering.features import get_features_in_use
+from acme_manager.web.rendering.features import get_features_in_use, shows_list_tools
 from acme_manager.web.rendering.filters import count_conditions_by_label
 from acme_manager.web.rendering.page import render_page, wants_json
 from acme_manager.web.rendering.paging import parse_page_request
 
 routes = Blueprint("ui_certificates", __name__, url_prefix="/ui")
 
+_MAX_FAILED_REQUESTS = 5
 _COLUMNS_COOKIE = "acme_manager_columns"
 _COOKIE_LIFETIME_SECONDS = 365 * 86400
 _UNLIMITED = 10**9
@@ -153,9 +154,14 @@ async def show_certificates_page() -> Response:
     all_matches_fields = None
     if viewer.admin and table_query.select_all:
         all_matches_fields = await _build_fields_for_all_matches(query, result.total, is_filtered=bool(filters))
+    failed_requests = []
+    if not shows_list_tools():
+        catalogue = current_services().catalogue.certificates
+        failed_requests = await catalogue.list_failed_first_requests(viewer.read_access, _MAX_FAILED_REQUESTS)
     response = await render_page(
         "certificates/list.html",
         viewer,
+        failed_requests=failed_requests,
         results=result,
         pending_count=sum(row.is_waiting for row in await list_queued_request_rows(viewer)),
         deletions_link=build_page_url("certificates-deleted", q=query.q) if viewer.has_scope(Scope.READ) else "",

@@ -83,12 +83,22 @@ async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
             assert "copy the wildcard's DNS records" in output
             assert "write access" not in output
 
+        get_provider.side_effect = DnsFailed("the name is refused", cause="input")
+        await site.run(f"certificate renew {DOMAIN} --dry-run", 4)
+        assert "test failed" not in await site.run("dns list")
+
         get_provider.side_effect = DnsFailed("the secret was rejected", cause="credentials")
         assert "'org' with 'acme-manager dns update'" in await site.run(f"certificate renew {DOMAIN} --dry-run", 4)
         browser = await administrator(site.api)
         page = await browser.get(EDIT_PAGE.replace("-update", ""))
         page = await browser.submit(page.form("certificate-renew-check"))
         assert page.id("preflight").all("a", href="dns")
+
+        get_provider.side_effect = None  # a passed renewal test does not prove write access
+        await site.run(f"certificate renew {DOMAIN} --dry-run")
+        assert "test failed" in await site.run("dns list")
+        assert "The DNS credentials org don't work" in await site.run("status", 4)
+        assert set(site.api.services.issuer_settings.dns_status.get_failures_by_zone("org")) == {"example.org"}
 
 
 async def test_deleted_certificates_omit_the_only_owner():

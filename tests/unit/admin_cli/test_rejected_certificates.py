@@ -58,7 +58,7 @@ async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
 
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         assert await show(cli) == ("outage", {"mx1": "Revoked on host"})
-        assert "CRITICAL: Renewed certificates are being deployed to mx1" in await cli.text("status", expect=4)
+        assert "CRITICAL: Expired or revoked certificates are still in use on mx1" in await cli.text("status", expect=4)
         monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
         assert "mx1 serves a revoked certificate" in await cli.text("status", expect=4)
 

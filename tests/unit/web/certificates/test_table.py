@@ -8,15 +8,18 @@ import itertools
 from datetime import timedelta
 
 import pytest
+import trio.testing
 
+from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.text.csv_text import escape_csv_cell
+from acme_manager.errors import IssuanceFailed
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW
+from tests.unit.services.world import NOW, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 
 MANY = (
@@ -267,3 +270,18 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
             page = await admin.get(f"certificate?owner=alice&issuer=test&domain={record.domain}")
             assert page.id("certificate-page").one(class_="primary").text == "View affected hosts"
         assert "The renewal is failing" in page.id("notice-1").text
+
+
+async def test_empty_list_links_to_visible_failed_requests(monkeypatch) -> None:
+    async def refuse(_step):
+        raise IssuanceFailed("the CA refuses")
+
+    async with open_api() as api:
+        monkeypatch.setattr(api.world.ca, "_before", refuse)
+        with pytest.raises(IssuanceFailed):
+            await api.services.certificates.actions.request(build_administrator_token("bob"), certificate_params())
+        await trio.testing.wait_all_tasks_blocked()
+        browser = await administrator(api)
+        (link,) = (await browser.get("certificates")).id("failed-requests").all("a")
+        assert "the CA refuses" in (await browser.get(link["href"])).text
+        assert not (await (await owner(api)).get("certificates")).id("failed-requests").all("a")
