@@ -1,4 +1,4 @@
-"""Describes, saves, tests and deletes the receivers of notifications."""
+"""Describes, saves, pauses, tests and deletes the receivers of notifications."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.notifications.notifier import NotificationAttempt
-from acme_manager.services.notifications.stored_receiver import StoredReceiver, list_receiver_name_errors
+from acme_manager.services.notifications.stored_receiver import StoredReceiver, is_paused, list_receiver_name_errors
 
 
 class DeliveryResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +35,7 @@ class ReceiverResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `source`: `config` for a receiver in `config.yml`, which the API can't change.
     - `destination`: a description without secrets, such as the recipients of an email.
     - `per_team`: true if each team is notified at its own contact address.
+    - `paused`: true if the receiver gets no notifications until it is resumed.
     - `last_delivery`: the current leader's last attempt, or null.
     """
 
@@ -49,6 +50,7 @@ class ReceiverResponse(msgspec.Struct, frozen=True, kw_only=True):
     delay_seconds: int
     digest: bool
     per_team: bool
+    paused: bool
     last_delivery: DeliveryResponse | None
 
 
@@ -86,7 +88,7 @@ async def find_receiver(name: str) -> NotificationReceiver:
 
 
 async def send_test_with_audit(name: str) -> NotificationAttempt:
-    """Send a test notification, and return the result. Raises NotFound."""
+    """Send a test notification, and return the result. Raises NotFound, or Conflict for a paused receiver."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
     attempt = await current_services().notifier.send_test_message(name, current_services().instance_id)
     current_request().failure = attempt.failure
@@ -118,6 +120,21 @@ async def save_receiver_with_audit(
     return receiver, previous is None
 
 
+async def set_receiver_paused_with_audit(name: str, *, paused: bool) -> StoredReceiver:
+    """Pause or resume a receiver. Raises NotFound, and the errors of `ReceiverStore.save_receiver`."""
+    current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
+
+    def build_receiver(current: StoredReceiver | None) -> StoredReceiver:
+        if current is None:
+            raise NotFound(f"there is no receiver '{name}': check the name on the Notifications page")
+        return attrs.evolve(current, paused=paused)
+
+    receiver = await current_services().receivers.save_receiver(name, build_receiver)
+    if paused:
+        current_services().notifier.forget_receiver(name)
+    return receiver
+
+
 async def delete_receiver_with_audit(name: str) -> None:
     """Delete a receiver, and record its settings in the audit log. Raises the errors of `ReceiverStore`."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
@@ -141,6 +158,7 @@ def build_receiver_response(receiver: NotificationReceiver) -> ReceiverResponse:
         delay_seconds=round(receiver.after),
         digest=receiver.digest,
         per_team=receiver.teams,
+        paused=is_paused(receiver),
         last_delivery=None if last_attempt is None else build_delivery_response(last_attempt),
     )
 
@@ -181,6 +199,7 @@ def _apply_params(name: str, current: StoredReceiver | None, params: ReceiverPar
         timezone=params.timezone,
         after=params.delay_seconds,
         digest=params.digest,
+        paused=current is not None and current.paused,
     )
 
 

@@ -14,6 +14,7 @@ from acme_manager.actions.notifications import (
     find_receiver,
     save_receiver_with_audit,
     send_test_with_audit,
+    set_receiver_paused_with_audit,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.http_server.forwarding.forward import (
@@ -67,7 +68,7 @@ async def put_receiver(name: str) -> Response:
     """Create a notification receiver, or replace its settings.
 
     An omitted `type`, `url` or `signing_secret` keeps its value. Other omitted fields get their defaults. The name has
-    1 to 63 letters, digits, `.`, `_` and `-`.
+    1 to 63 letters, digits, `.`, `_` and `-`. A paused receiver stays paused.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
     params = await read_json_body(ReceiverParams, strict=True)
@@ -84,9 +85,31 @@ async def delete_receiver(name: str) -> Response:
     return Response(b"", 204)
 
 
+@routes.post("/<name>/pause")
+@runs_on_leader("receiver.pause")
+@describe_admin_route({200: ReceiverResponse}, problems=(401, 404, 409, 503))
+async def pause_receiver(name: str) -> Response:
+    """Pause a notification receiver.
+
+    The receiver keeps its settings, and gets no notifications. Incidents that are open at the receiver stay open.
+    """
+    return json_response(build_receiver_response(await set_receiver_paused_with_audit(name, paused=True)))
+
+
+@routes.post("/<name>/resume")
+@runs_on_leader("receiver.resume")
+@describe_admin_route({200: ReceiverResponse}, problems=(401, 404, 409, 503))
+async def resume_receiver(name: str) -> Response:
+    """Resume a notification receiver.
+
+    The receiver gets the active alerts, but nothing about alerts that have ended during the pause.
+    """
+    return json_response(build_receiver_response(await set_receiver_paused_with_audit(name, paused=False)))
+
+
 @routes.post("/<name>/test")
 @runs_on_leader("notification.test")
-@describe_admin_route({200: DeliveryResponse}, problems=(401, 404, 503))
+@describe_admin_route({200: DeliveryResponse}, problems=(401, 404, 409, 503))
 async def send_test_notification(name: str) -> Response:
     """Send a test notification.
 

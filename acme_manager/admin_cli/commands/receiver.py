@@ -77,6 +77,10 @@ _setting_options = combine_options(
 )
 
 
+def _describe_status(receiver: JsonObject) -> Colored:
+    return Colored("paused", "yellow") if receiver.get("paused") else Colored("active", None)
+
+
 def _describe_last_delivery(receiver: JsonObject) -> Colored | None:
     delivery = receiver["last_delivery"]
     if delivery is None:
@@ -94,6 +98,7 @@ def list_receivers(session: Session) -> None:
         "Destination": "destination",
         "Severity": "min_severity",
         "Source": "source",
+        "Status": _describe_status,
         "Last delivery": _describe_last_delivery,
     }
     empty = "No receivers. To add one, see 'acme-manager receiver create --help'."
@@ -112,6 +117,7 @@ def _print_receiver(receiver: JsonObject) -> None:
     print_fields(
         [
             ("Name", receiver["name"]),
+            ("Status", _describe_status(receiver)),
             ("Destination", receiver["destination"]),
             ("Source", receiver["source"]),
             ("Minimum severity", receiver["min_severity"]),
@@ -221,6 +227,31 @@ def send_test_notification(session: Session, name: str) -> int:
     outcome = "Delivered the test notification." if result["delivered"] else f"Not delivered: {result['error']}"
     session.print_result(result, f"{outcome} {result['warning']}".rstrip())
     return ExitCode.SUCCESS if result["delivered"] else ExitCode.FAILED
+
+
+@group.command("pause", examples="acme-manager receiver pause ops")
+@_name_argument
+@click.pass_obj
+def pause_receiver(session: Session, name: str) -> None:
+    """Stop notifying a receiver, and keep its settings.
+
+    If the receiver has open incidents, close them manually.
+    """
+    receiver = session.admin_client.post(build_path("receivers", name, "pause"))
+    undo = format_command("receiver", "resume", name)
+    session.print_result(receiver, f"Paused the receiver '{name}'. To undo, run: {undo}")
+
+
+@group.command("resume", examples="acme-manager receiver resume ops")
+@_name_argument
+@click.pass_obj
+def resume_receiver(session: Session, name: str) -> None:
+    """Notify a paused receiver again.
+
+    The receiver gets the active alerts, but nothing about alerts that have ended during the pause.
+    """
+    receiver = session.admin_client.post(build_path("receivers", name, "resume"))
+    session.print_result(receiver, f"Resumed the receiver '{name}'.")
 
 
 @group.command("delete", examples="acme-manager receiver delete ops")

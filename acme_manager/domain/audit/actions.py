@@ -229,6 +229,8 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "receiver.change": AuditActionDescription(
         "Added or edited a receiver", "name of the receiver", "`created` or `edited`, and the changed fields"
     ),
+    "receiver.pause": AuditActionDescription("Paused a receiver", "name of the receiver"),
+    "receiver.resume": AuditActionDescription("Resumed a receiver", "name of the receiver"),
     "receiver.delete": AuditActionDescription("Deleted a receiver", "name of the receiver", "the receiver's settings"),
     "notification.test": AuditActionDescription("Sent a test notification", "name of the receiver"),
     "problem.begin": AuditActionDescription("Opened an alert", detail="the text of the alert"),

@@ -106,6 +106,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 30 | certificates have `renewal_paused`; older leaders would drop the field, and renew the certificate |
 | 30 | the fence record has the leader's lease (`lease_ms`); older nodes would elect another leader too early |
 | 31 | tokens can have the scope `view`; older nodes can't read such tokens, and refuse them |
+| 31 | stored receivers can be `paused`; older nodes would notify them, and older leaders would drop the field |
 """
 
 from __future__ import annotations
@@ -183,6 +184,7 @@ RENEWAL_PAUSE = 30
 LEADER_LEASE = 30
 ACCESS_INDEX = 30
 VIEW_SCOPE = 31
+RECEIVER_PAUSE = 31
 NEWEST = 31
 
 RECORD_OWNER = ".acme-manager"

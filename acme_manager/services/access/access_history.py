@@ -110,7 +110,8 @@ class AccessHistory:
             self.imported_by_person.add(event.object)
         if event.is_key_download:
             self._downloads_of_person.append(event)
-        kind = SETTING_KINDS.get(event.action.removesuffix(".change"))
+        group, _, verb = event.action.partition(".")
+        kind = SETTING_KINDS.get(group) if verb in {"change", "pause", "resume"} else None
         if kind is not None and (kind, event.object) not in self._deleted_settings:
             self.changed_settings.add((kind, event.object))
 

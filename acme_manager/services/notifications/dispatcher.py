@@ -104,6 +104,8 @@ class NotificationDispatcher:
     async def send_due_notifications(self) -> None:
         """Send the notifications that are due. Raises StorageUnavailable, StorageDenied."""
         has_all_receivers = await self.notifier.refresh_stored_receivers()
+        for name in self.notifier.paused_names:  # a former leader, too, must withdraw its delivery alert
+            self.notifier.forget_receiver(name)
         names = {receiver.name for receiver in self.notifier.receivers}
         is_refresh_due = trio.current_time() - self._addresses_refreshed_at >= _ADDRESS_REFRESH_INTERVAL_SECONDS
         if is_refresh_due or names != self._refreshed_names:
@@ -126,6 +128,8 @@ class NotificationDispatcher:
             self._stored_states = await self._history.reread("") or {}
             self._states = dict(self._stored_states)
             self._loaded_in_term = term
+        for name in self.notifier.paused_names:  # a resumed receiver starts like a new receiver, without a backlog
+            self._states.pop(name, None)
         # A receiver that can't be read at the moment keeps its state, or it would get all notifications again.
         states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
@@ -319,6 +323,8 @@ class NotificationDispatcher:
         async def send_to_receiver(receiver: NotificationReceiver) -> None:
             unreachable = set[str]()  # targets that get no further message in this run
             for target, message in outgoing.get(receiver.name, ()):
+                if receiver.name in self.notifier.paused_names:  # paused during this run
+                    return
                 if unreachable & {"", target}:
                     continue
                 state = states[receiver.name]

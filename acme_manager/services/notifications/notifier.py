@@ -26,7 +26,7 @@ from acme_manager.domain.notifications.schedule import (
     build_test_notification,
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import DnsFailed, NotFound
+from acme_manager.errors import Conflict, DnsFailed, NotFound
 from acme_manager.notifiers.send import (
     NotificationDeliveryReport,
     NotificationFailed,
@@ -38,7 +38,7 @@ from acme_manager.notifiers.send import (
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.services.notifications.receiver_store import ReceiverStore
-from acme_manager.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.services.notifications.stored_receiver import StoredReceiver, is_paused
 from acme_manager.services.settings import Settings
 
 _log = structlog.get_logger(__name__)
@@ -102,6 +102,11 @@ class Notifier:
         stored = self._store.list_receivers() if self._store else ()
         return [*configured, *(receiver for receiver in stored if receiver.name not in configured_names)]
 
+    @property
+    def paused_names(self) -> set[str]:
+        """The names of the paused receivers."""
+        return {receiver.name for receiver in self.definitions if is_paused(receiver)}
+
     async def refresh_stored_receivers(self) -> bool:
         """Read the receivers in storage if they may have changed. Return False if some may be missing."""
         return self._store is None or await self._store.refresh()
@@ -112,7 +117,7 @@ class Notifier:
         return self.definitions
 
     def forget_receiver(self, name: str) -> None:
-        """Drop the cached address and the last result of a receiver that was changed or deleted."""
+        """Drop the cached address and the last result of a receiver that was changed, paused or deleted."""
         previous = self.last.pop(name, None)
         self._address_cache.pop(name, None)
         if previous and previous.failure:
@@ -137,9 +142,11 @@ class Notifier:
 
     @property
     def receivers(self) -> Sequence[NotificationReceiver]:
-        """All receivers. A `teams` receiver is expanded to each team with an email address."""
+        """The receivers that are not paused. A `teams` receiver is expanded to each team with an email address."""
         receivers = list[NotificationReceiver]()
         for receiver in self.definitions:
+            if is_paused(receiver):
+                continue
             if not receiver.teams:
                 receivers.append(receiver)
                 continue
@@ -248,8 +255,10 @@ class Notifier:
         )
 
     async def send_test_message(self, receiver_name: str, sender: str) -> NotificationAttempt:
-        """Send a test message, and return the result. Raises NotFound."""
+        """Send a test message, and return the result. Raises NotFound, Conflict."""
         await self.refresh_stored_receivers()
+        if receiver_name in self.paused_names:
+            raise Conflict(f"the receiver '{receiver_name}' is paused: resume the receiver, then send the test again")
         receiver = next((candidate for candidate in self.receivers if candidate.name == receiver_name), None)
         if receiver is None:
             hint = (

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 import structlog
 import trio
 
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.receiver_urls import (
     ReceiverType,
     build_unusable_url_error,
@@ -86,6 +87,11 @@ class ReceiverStore:
             stored = await self._read_for_update(name)
             receiver = build_receiver(stored)
             validate_receiver(receiver)
+            if receiver.paused and self._deps.ring.get_data_format() < formats.RECEIVER_PAUSE:
+                raise Conflict(
+                    "receivers can't be paused while some nodes run an older release, which would still notify them: "
+                    "upgrade all nodes first"
+                )
             if stored is None and len(self._collection.table) >= MAX_RECEIVERS:
                 raise InvalidRequest(f"there are already {MAX_RECEIVERS} receivers: delete one first", "name")
             has_new_url = stored is None or (stored.type, stored.to) != (receiver.type, receiver.to)

@@ -36,7 +36,13 @@ class StoredReceiver(NotificationReceiver):
     to: str = attrs.field(repr=False)
     signing_secret: str = attrs.field(default="", repr=False)
     type: ReceiverType = ReceiverType.APPRISE
+    paused: bool = False
     revision: str = ""
+
+
+def is_paused(receiver: NotificationReceiver) -> bool:
+    """Return True for a paused receiver. A receiver in `config.yml` can't be paused."""
+    return isinstance(receiver, StoredReceiver) and receiver.paused
 
 
 def list_receiver_name_errors(name: str) -> ValidationErrorCollector:
@@ -88,7 +94,7 @@ def _validate_entries(field: str, entries: Iterable[str], parse: Callable[[str],
             raise InvalidRequest(f"invalid '{field}' parameter: '{entry}' {error}", field) from None
 
 
-class _ReceiverRecord(msgspec.Struct, frozen=True, kw_only=True):
+class _ReceiverRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A receiver as it is stored."""
 
     name: str
@@ -102,6 +108,7 @@ class _ReceiverRecord(msgspec.Struct, frozen=True, kw_only=True):
     after: float
     digest: bool
     revision: str
+    paused: bool = False
 
 
 def _encode_receiver(receiver: StoredReceiver) -> bytes:

@@ -1,4 +1,4 @@
-"""`/ui/notifications`: the pages that list, test, add, edit and delete notification receivers."""
+"""`/ui/notifications`: the pages that list, test, add, edit, pause and delete notification receivers."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from acme_manager.actions.notifications import (
     find_receiver,
     save_receiver_with_audit,
     send_test_with_audit,
+    set_receiver_paused_with_audit,
 )
 from acme_manager.config.model import NotificationReceiver
 from acme_manager.domain.notifications.receiver_urls import ReceiverType
@@ -50,6 +51,20 @@ async def show_notifications_page() -> Response:
 async def submit_test_notification(viewer: Viewer, form: Form) -> Response:
     """Send a test notification, and show the result."""
     return await _render_notifications_page(viewer, await send_test_with_audit(form["name"]), form["name"])
+
+
+@form_handler(routes, "receiver-pause", "receiver.pause", admin=True)
+async def submit_pause_receiver(_viewer: Viewer, form: Form) -> Response:
+    """Pause a receiver."""
+    await set_receiver_paused_with_audit(form["name"], paused=True)
+    return redirect_to("notifications", flash="receiver-paused")
+
+
+@form_handler(routes, "receiver-resume", "receiver.resume", admin=True)
+async def submit_resume_receiver(_viewer: Viewer, form: Form) -> Response:
+    """Resume a receiver."""
+    await set_receiver_paused_with_audit(form["name"], paused=False)
+    return redirect_to("notifications", flash="receiver-resumed")
 
 
 async def _render_notifications_page(
@@ -127,20 +142,20 @@ async def submit_save_receiver(_viewer: Viewer, form: Form) -> Response:
             raise NotFound(f"the receiver '{name}' has been deleted: add it again on the Notifications page")
         return parse_receiver_form(form, is_new=current is None)
 
-    await save_receiver_with_audit(name, read_params)
-    return redirect_to("notifications", flash="receiver-saved")
+    receiver, _is_new = await save_receiver_with_audit(name, read_params)
+    return redirect_to("notifications", flash="paused-receiver-saved" if receiver.paused else "receiver-saved")
 
 
 @form_page(routes, "receiver-delete", admin=True)
 async def show_delete_receiver_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show what deleting a receiver would do, and ask for confirmation."""
     receiver = await _find_stored_receiver(form["name"])
-    others = [other for other in current_services().notifier.definitions if other.name != receiver.name]
+    others = [other for other in current_services().notifier.receivers if other.name != receiver.name]
     return await render_page(
         "receiver_delete.html",
         viewer,
         receiver=build_receiver_response(receiver),
-        is_last_for_all_alerts=not receiver.owners and all(other.owners or other.teams for other in others),
+        is_last_for_all_alerts=not receiver.owners and all(other.owners for other in others),
         failure=error,
     )
 

@@ -144,6 +144,7 @@ async def show_overview_page() -> Response:
         cluster=ClusterStatusView(),
         storage_error=services.health.checker.latest.get("storage"),
         has_receivers=bool(services.notifier.receivers),
+        has_paused_receivers=bool(services.notifier.paused_names),
         lacks_receivers=viewer.is_admin_or_auditor and not services.notifier.has_receiver_for_all_alerts,
         hidden_personal_count=_count_hidden_personal_certificates(viewer),
     )

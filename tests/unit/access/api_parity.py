@@ -168,6 +168,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /cluster-resync": ["POST /operations/resync"],
     "GET /notifications": ["GET /receivers"],
     "POST /receiver-edit": ["PUT /receivers/{name}"],
+    "POST /receiver-pause": ["POST /receivers/{name}/pause"],
+    "POST /receiver-resume": ["POST /receivers/{name}/resume"],
     "POST /receiver-delete": ["DELETE /receivers/{name}"],
     "POST /notifications-test": ["POST /receivers/{name}/test"],
 }

@@ -525,6 +525,11 @@ async def given_receiver(scene: Scene) -> None:
     await scene.services.receivers.save_receiver("pager", lambda _: receiver)
 
 
+async def given_paused_receiver(scene: Scene) -> None:
+    receiver = StoredReceiver(name="pager", to="json://127.0.0.1:1", paused=True)
+    await scene.services.receivers.save_receiver("pager", lambda _: receiver)
+
+
 STORED_ISSUER = {"ca_dir_url": "https://stored.test/dir"}
 STORED_DNS_CREDENTIALS = {
     "provider": "rfc2136",

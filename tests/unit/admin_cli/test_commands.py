@@ -308,8 +308,11 @@ async def test_receivers_take_their_secrets_from_standard_input():
     async with open_cli() as cli:
         assert "--url-file" in await cli.text("receiver create ops --type slack", expect=2)
         output = await cli.text("receiver create ops --type slack --owner shop --quiet-hours sat,sun", stdin=url)
+        assert "receiver resume ops" in await cli.text("receiver pause ops")
         receiver = await cli.json("receiver update ops --min-severity critical --clear owners")
         assert (receiver["type"], receiver["owners"], receiver["quiet_hours"]) == ("slack", [], ["sat,sun"])
+        assert "paused" in await cli.text("receiver list")
+        assert not (await cli.json("receiver resume ops"))["paused"]
         assert "cccc" not in output + await cli.text("receiver show ops")
         await cli.run("receiver create ops --type slack", stdin=url, expect=1)
         await cli.confirm("receiver delete ops")

@@ -80,3 +80,30 @@ async def test_failures_are_audited_and_reported_only_for_receivers_that_still_f
             await api.client.delete(f"{RECEIVERS}/broken", headers=ADMIN)
         changes = [(line["log_level"], line["receiver"]) for line in log if line.get("resolved") or "runbook" in line]
         assert changes == [("info", "repaired"), ("error", "broken"), ("info", "broken")]
+
+
+async def test_pause_ends_the_delivery_alert_survives_edits_and_is_audited() -> None:
+    configured = NotificationReceiver(name="mail", to="env:MAIL", owners=("shop",))
+    async with mailbox() as box, open_api(common=CommonConfig(notifications=(configured,))) as api, audited(api):
+
+        async def post(path: str) -> int:
+            return (await api.client.post(f"{RECEIVERS}/{path}", headers=ADMIN)).status_code
+
+        box.refused = "Test"
+        webhook = {"type": "webhook", "url": box.hook, "signing_secret": SECRET}
+        await api.client.put(f"{RECEIVERS}/hook", headers=ADMIN, json=webhook)
+        await post("hook/test")
+        with capture_logs() as log:
+            assert await post("hook/pause") == 200
+        assert any(line.get("resolved") for line in log)
+        assert not api.services.notifier.has_receiver_for_all_alerts
+        for path, status in {"hook/pause": 200, "hook/test": 409, "mail/pause": 409, "other/pause": 404}.items():
+            assert await post(path) == status, path
+        for edit in ({"digest": True}, {"type": "apprise", "url": "json://127.0.0.1:1"}):
+            response = await api.client.put(f"{RECEIVERS}/hook", headers=ADMIN, json=edit)
+            assert (await response.get_json())["paused"]
+        assert await post("hook/resume") == 200
+        assert api.services.notifier.has_receiver_for_all_alerts
+        audit = repr(await entries(api))
+        assert "receiver.pause" in audit
+        assert "receiver.resume" in audit

@@ -251,6 +251,8 @@ POSTS: Mapping[str, Post] = {
     "ui_endpoints.submit_monitor_certificate": Post(who=Role.SCOPED, fields=_MONITORED),
     "ui_endpoints.submit_remove_endpoint": Post(who=Role.SCOPED, fields=_ENDPOINT),
     "ui_notifications.submit_save_receiver": Post(who=Role.ADMIN, fields={"name": "{name}", "url": "{domain}"}),
+    "ui_notifications.submit_pause_receiver": Post(who=Role.ADMIN, fields={"name": "planted"}),
+    "ui_notifications.submit_resume_receiver": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_notifications.submit_delete_receiver": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_notifications.submit_test_notification": Post(who=Role.ADMIN, fields={"name": "operations"}),
     "ui_operations.show_prefilled_bulk_operation_form": Post(who=Role.ADMIN, fields={"serials": "01,02"}),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -211,3 +212,49 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
             (title,) = await dispatch_after(3)  # within a day of the outage
             assert "a.example" in title
             assert await dispatch_after(3, expires_in_hours=100) == [title], "a warning again, but not resolved"
+
+
+async def test_pause_needs_format_31_and_reaches_followers() -> None:
+    nodes = Nodes()
+    paused = attrs.evolve(CHAT, paused=True)
+    with pytest.MonkeyPatch.context() as mixed_cluster:
+        mixed_cluster.setattr(nodes.seats[0], "get_data_format", lambda: formats.RECEIVER_PAUSE - 1)
+        await nodes.leader.save_receiver("chat", lambda _: CHAT)
+        with pytest.raises(Conflict, match="upgrade all nodes first"):
+            await nodes.leader.save_receiver("chat", lambda _: paused)
+        assert "paused" not in (await nodes.storage.get(PATH)).value
+    await nodes.leader.save_receiver("chat", lambda _: paused)
+    assert await nodes.follower.refresh()
+    assert nodes.follower.list_receivers()[0].paused
+
+
+@pytest.mark.parametrize("has_unreadable_receiver", [False, True])
+async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
+    has_unreadable_receiver: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = MovableClock()
+    async with mailbox() as box, open_world(clock=clock) as world:
+        services = world.services
+        hook = StoredReceiver(name="hook", type=ReceiverType.WEBHOOK, to=box.hook, signing_secret=SECRET)
+        dispatcher = make_dispatcher(world)
+        if has_unreadable_receiver:
+            monkeypatch.setattr(services.receivers, "refresh", AsyncMock(return_value=False))
+
+        async def dispatch(*, paused: bool, has_alert: bool) -> list[str]:
+            await services.receivers.save_receiver("hook", lambda _: attrs.evolve(hook, paused=paused))
+            served = ServedCertificateProbe(ok=True, serial="a", not_after=format_rfc3339(clock.at + timedelta(days=3)))
+            deleted = (InstalledCertificate(issuer="test", domain="a.example", served=served),) if has_alert else ()
+            services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=deleted))
+            box.posts.clear()
+            for _ in range(3):
+                clock.at += timedelta(minutes=20)
+                await dispatcher.send_due_notifications()
+            return [title for title, _ in box.posts]
+
+        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
+            assert await dispatch(paused=True, has_alert=True) == []
+            (title,) = await dispatch(paused=False, has_alert=True)
+            assert "a.example" in title
+            assert await dispatch(paused=True, has_alert=False) == []
+            assert not services.notifier.last, "every node forgets the last delivery, and with it a failure"
+            assert await dispatch(paused=False, has_alert=False) == []

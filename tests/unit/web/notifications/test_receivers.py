@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.config.model import CommonConfig, NotificationReceiver, SecretSource
+from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.parts.mailbox import SECRET, mailbox
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
@@ -124,3 +125,20 @@ async def test_browser_checks_the_name_and_refused_form_asks_for_its_secret_agai
         assert page.root.all("input", pattern=r"[A-Za-z0-9][A-Za-z0-9._\-]{0,62}")
         page = await browser.submit(page.form("receiver-edit"), name="My hook", url="http://127.0.0.1:1/hook")
         assert "Enter this value again" in page.root.text
+
+
+@pytest.mark.usefixtures("full_layout")
+async def test_paused_receiver_is_marked_and_can_be_resumed() -> None:
+    async with open_api() as api:
+        await api.services.receivers.save_receiver(
+            "chat", lambda _: StoredReceiver(name="chat", to="json://127.0.0.1:1")
+        )
+        browser = await administrator(api)
+        page = await browser.get("notifications")
+        page = await browser.follow(await browser.submit(page.form("receiver-pause")))
+        assert "Paused" in page.id("receiver-1").text
+        assert "Nobody is notified" in page.root.text
+        assert "Notifications Paused" in (await browser.get("")).root.text
+        page = await browser.follow(await browser.submit(page.form("receiver-resume")))
+        assert "Paused" not in page.id("receiver-1").text
+        assert "Nobody is notified" not in page.root.text
