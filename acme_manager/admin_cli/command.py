@@ -26,7 +26,7 @@ _SELECTING_OPTIONS = frozenset(
     {"--owner", "--issuer", "--serial", "--serial-file", "--file", "--plan", "--deletion-id"}
 )
 _LARGE_INSTALLATION_HEADING = "For larger installations"
-_LARGE_INSTALLATION_NAMES = frozenset({"--owner", "--no-owner", "team", "approval"})
+_LARGE_INSTALLATION_NAMES = frozenset({"--owner", "--no-owner", "--clear [owners]", "team", "approval"})
 _OUTPUT_FORMATS = ("json", "table")
 _FORMATS_OF_OTHER_TOOLS = ("csv", "jsonl", "wide", "yaml", "yml")
 
@@ -197,7 +197,7 @@ class Command(click.Command):
         sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Commands": [], _LARGE_INSTALLATION_HEADING: []}
         for heading, rows in (("Options", list(options)), ("Commands", summaries)):
             for term, description in rows:
-                is_last = term.split()[0] in _LARGE_INSTALLATION_NAMES
+                is_last = not _LARGE_INSTALLATION_NAMES.isdisjoint({term, term.split()[0]})
                 sections[_LARGE_INSTALLATION_HEADING if is_last else heading].append((term, description))
         for heading, rows in sections.items():
             if rows:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from datetime import UTC, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
 import click
@@ -16,6 +16,7 @@ from acme_manager.admin_cli.text import get_current_time, parse_time
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 KEY_TYPES = ("ec256", "ec384", "rsa2048", "rsa3072", "rsa4096")
+_DAYS_AGO_BY_WORD = {"today": 0, "yesterday": 1}
 
 
 def combine_options(*decorators: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -44,8 +45,19 @@ def _split_values(_ctx: click.Context, _parameter: click.Parameter, texts: tuple
 
 
 def parse_time_option(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
-    """Convert a date, a time or an age such as `7d` to RFC 3339. Times without a zone are in UTC."""
-    return None if text is None else _convert_time(text, direction=-1)
+    """Convert a date, a time, `today`, `yesterday` or an age such as `7d` to RFC 3339. Times without a zone are in UTC."""
+    return None if text is None else _convert_time(_resolve_day_word(text), direction=-1)
+
+
+def parse_date_option(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
+    """Convert a date, `today` or `yesterday` to the start of that day."""
+    return None if text is None else click.DateTime(["%Y-%m-%d"]).convert(_resolve_day_word(text), parameter, ctx)
+
+
+def _resolve_day_word(text: str) -> str:
+    """Return the date in UTC for `today` and `yesterday`, and any other text as it is."""
+    days_ago = _DAYS_AGO_BY_WORD.get(text.lower())
+    return text if days_ago is None else str(get_current_time().astimezone(UTC).date() - timedelta(days=days_ago))
 
 
 def parse_future_time_option(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:

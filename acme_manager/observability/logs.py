@@ -5,11 +5,12 @@ additional field. Values are masked if their key names a secret, and so is an HT
 This is a safety net, not a licence to log secrets.
 
 Warnings and errors are also remembered, so that operators are alerted to those that no other alert covers
-(observability/recent_warnings.py). Three keywords control this, and are never written to the log:
+(observability/recent_warnings.py). Four keywords control this, and are never written to the log:
 
 - `alerted_as="storage"`: another alert, with this runbook key, covers the line. An Unavailable error has the same
   effect.
 - `runbook`: the runbook key of the advice for the line. It has no other effect.
+- `alert_reason`: a sentence that the alert shows instead of the line's fields.
 - `resolved=True`: clears the earlier warnings of the calling module.
 """
 
@@ -74,6 +75,7 @@ def configure_logging(level: str, format: str, stream: BinaryIO | None = None, *
         )
         is_resolved = fields.pop("resolved", False)
         runbook_key = fields.pop("runbook", "log")
+        alert_reason = fields.pop("alert_reason", "")
         ordered = _normalize_log_fields(fields)
         timestamp, caller, level, text, *_others = ordered.values()
         if is_resolved:
@@ -84,7 +86,7 @@ def configure_logging(level: str, format: str, stream: BinaryIO | None = None, *
                 caller,
                 level,
                 str(text),
-                _format_log_details(ordered),
+                alert_reason or _format_log_details(ordered),
                 is_alerted_elsewhere=bool(is_alerted_elsewhere),
                 runbook_key=runbook_key,
             )

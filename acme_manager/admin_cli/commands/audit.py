@@ -17,7 +17,13 @@ from acme_manager.admin_cli.commands.certificate_lookup import (
 )
 from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.object_names import format_id, format_owner
-from acme_manager.admin_cli.options import combine_options, output_option, parse_time_option, search_argument
+from acme_manager.admin_cli.options import (
+    combine_options,
+    output_option,
+    parse_date_option,
+    parse_time_option,
+    search_argument,
+)
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
@@ -30,6 +36,7 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time
 
+_ALERT_ACTION_NAMES = {"problem.begin": "alert.open", "problem.end": "alert.close"}  # --action takes both forms
 _MAX_PAGE_ENTRIES = 1000
 
 group = Group(
@@ -49,14 +56,12 @@ _filter_options = combine_options(
     click.option("--owner", metavar="OWNER", help="Only entries of this owner."),
     click.option("--history", metavar="CERTIFICATE", help="Only this certificate, also under earlier IDs."),
     click.option(
-        "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age, such as 7d."
+        "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age: today, yesterday, 7d."
     ),
     click.option(
         "--until", metavar="TIME", callback=parse_time_option, help="Up to this time. A date means 00:00 UTC."
     ),
-    click.option(
-        "--through", metavar="DATE", type=click.DateTime(["%Y-%m-%d"]), help="Up to the end of this day, in UTC."
-    ),
+    click.option("--through", metavar="DATE", callback=parse_date_option, help="Up to the end of this day, in UTC."),
 )
 
 
@@ -84,6 +89,12 @@ def _describe_actor(entry: JsonObject) -> str:
     return format_id(entry.get("actor_name") or entry.get("purpose") or entry.get("actor", ""))
 
 
+def _describe_object(entry: JsonObject) -> str:
+    if entry["action"] in _ALERT_ACTION_NAMES and entry.get("detail"):
+        return str(entry["detail"])  # the alert's title
+    return format_id(entry.get("object_token_name") or entry.get("alert_title") or entry.get("object", ""))
+
+
 def _describe_result(entry: JsonObject) -> Colored:
     has_failed = entry.get("status", 0) >= HTTPStatus.BAD_REQUEST
     result = entry.get("result") or ("Failed" if has_failed else "Success")
@@ -109,10 +120,8 @@ def _print_entry_details(entry: JsonObject) -> None:
 
 _COLUMNS: Columns = {
     "Time": lambda entry: format_time(entry["at"]),
-    "Action": "action",
-    "Object": lambda entry: format_id(
-        entry.get("object_token_name") or entry.get("alert_title") or entry.get("object", "")
-    ),
+    "Action": lambda entry: _ALERT_ACTION_NAMES.get(entry["action"], entry["action"]),
+    "Object": _describe_object,
     "Actor": _describe_actor,
     "Result": _describe_result,
 }

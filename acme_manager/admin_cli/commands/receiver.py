@@ -63,7 +63,12 @@ _setting_options = combine_options(
     click.option("--url-file", type=_FILE, metavar="FILE", help="Read the URL, which is a secret, from this file."),
     click.option("--signing-secret-file", type=_FILE, metavar="FILE", help="Your own webhook secret: whsec_BASE64."),
     click.option("--min-severity", type=click.Choice(["warning", "critical"]), help="The default is warning."),
-    list_option("--owner", "owners", metavar="PATTERN", help="Send only alerts about these owners."),
+    list_option(
+        "--owner",
+        "owners",
+        metavar="PATTERN",
+        help="Send only alerts about these owners. To undo: update --clear owners.",
+    ),
     click.option("--quiet-hours", multiple=True, metavar="TIMES", help="Times without messages: '22:00-07:00'."),
     click.option("--timezone", metavar="ZONE", help="The time zone of the quiet hours. The default is UTC."),
     click.option(
@@ -175,7 +180,13 @@ def create_receiver(session: Session, /, name: str, **options: Any) -> None:
 )
 @_name_argument
 @_setting_options
-@click.option("--clear", multiple=True, type=click.Choice(["owners", "quiet-hours"]), help="Remove this setting.")
+@click.option(
+    "--clear",
+    multiple=True,
+    type=click.Choice(["owners", "quiet-hours"]),
+    metavar="SETTING",
+    help="Remove a setting, such as quiet-hours.",
+)
 @dry_run_option
 @click.pass_obj
 def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **options: Any) -> None:

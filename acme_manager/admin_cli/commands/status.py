@@ -53,7 +53,7 @@ def _print_summary(url: str, summary: JsonObject) -> None:
     alerts = summary["alerts"]
     alert_text = f"{alerts['total']} ({alerts['critical']} critical)" if alerts["total"] else "none"
     operations = [
-        f"{operation['id']} ({operation['kind']}, {operation['state']})" for operation in summary["operations"]
+        f"{operation['kind']} (ID {operation['id']}, {operation['state']})" for operation in summary["operations"]
     ]
     print_fields(
         [

@@ -14,7 +14,9 @@ _GROUPS_BY_COMMAND_GROUP = {
 _ACTIONS_BY_COMMAND = {
     "acme_client.deny": ("acme_account.refuse",),
     "acme_client.eab": ("token.acme_key",),
+    "alert.close": ("problem.end",),
     "alert.dismiss": ("certificate.dismiss",),
+    "alert.open": ("problem.begin",),
     "alert.retry": ("certificate.renew", "certificate.request"),
     "approval.cancel": ("certificate.dismiss",),
     "certificate.download": ("key.download", "key.read"),

@@ -133,10 +133,13 @@ class Notifier:
         _log.info("the receiver's last failure no longer applies", receiver=name, resolved=True)
         failures = self._find_failures()
         if failures:
+            names = format_truncated_name_list(failures)
+            errors = format_truncated_name_list(dict.fromkeys(failures.values()))
             _log.error(
                 "notifications still can't be delivered to other receivers; see the Notifications page",
-                receiver=format_truncated_name_list(failures),
-                error=format_truncated_name_list(dict.fromkeys(failures.values())),
+                receiver=names,
+                error=errors,
+                alert_reason=f"Delivery to {names} failed: {errors}",
                 runbook="messages",
             )
 
@@ -222,6 +225,7 @@ class Notifier:
                 "notification not sent; it will be retried. If this persists, fix the cause shown in the error field",
                 **log_fields,
                 error=str(error),
+                alert_reason=f"Delivery to {name} failed: {error}",
                 runbook="messages",
             )
             return NotificationSendResult(reached=False, refused=error.refused, uncertain=error.unsure)
@@ -232,6 +236,7 @@ class Notifier:
                 "notification not delivered to all recipients; see the Notifications page",
                 **log_fields,
                 error=warning,
+                alert_reason=f"Delivery to some recipients of {name} failed: {warning}",
                 runbook="messages",
             )
         if report.in_clear:

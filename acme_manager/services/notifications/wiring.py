@@ -10,7 +10,7 @@ from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.audit.log import AuditLog
-from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX
+from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX, parse_host_alert_key
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
@@ -43,8 +43,9 @@ def make_notifier_and_dispatcher(
         is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
         # Name the host, so its owner sees the entry, too.
         host = None
-        if is_single_host:
-            owner, _, name = message.about[0].removeprefix(HOST_ALERT_PREFIX).partition("/")
+        host_key = parse_host_alert_key(message.about[0])
+        if is_single_host and host_key:
+            owner, _, name = host_key.partition("/")
             host = build_owned_subject(ObjectKind.HOST, owner, name)
         if message.over:
             audit.record_system_action("problem.end", host, detail=message.title)

@@ -376,6 +376,16 @@ async def test_audit_entry_is_one_line_with_details_on_request():
         assert "Did you mean 'token.revoke'?" in (await cli.run("audit export --action token.revoked")).stderr
 
 
+async def test_audit_list_names_alerts_and_takes_today_and_yesterday(monkeypatch):
+    async with open_cli() as cli, audited(cli.scene):
+        monkeypatch.setattr("acme_manager.admin_cli.options.get_current_time", cli.scene.services.clock.now)
+        cli.scene.services.audit.record_system_action("problem.begin", None, detail="The CA is unavailable")
+        for options in ("--since today --through today", "--since Yesterday --action alert.open"):
+            assert "alert.open  The CA is unavailable" in await cli.text(f"audit list {options}")
+        assert "alert.open" not in await cli.text("audit list --through yesterday")
+        await cli.run("audit list --through soon", expect=2)
+
+
 async def test_audit_filters_take_command_words_and_a_last_day():
     async with open_cli() as cli, audited(cli.scene):
         for action, words in (

@@ -88,7 +88,7 @@ async def test_search_omits_the_default_owner():
 
 @pytest.mark.parametrize(
     "command",
-    ["", "login", "search", "audit list", "host add", "endpoint add"]
+    ["", "login", "search", "audit list", "host add", "endpoint add", "receiver update", "dns update"]
     + [f"certificate {verb}" for verb in ("request", "update", "download")]
     + [f"{group} create" for group in ("dns", "receiver", "token", "issuer")],
 )

@@ -81,3 +81,11 @@ def test_alerted_warnings_are_flagged_and_resolved_warnings_removed(level: str) 
     assert "alerted_as" not in written
     assert "resolved" not in written
     assert written.count("\n") == {"info": 4, "error": 1}[level]
+
+
+def test_alert_reason_replaces_the_fields_and_is_not_logged() -> None:
+    out = io.BytesIO()
+    logs.configure_logging("info", "logfmt", out)
+    structlog.get_logger("acme_manager.x").error("not sent", id="dd08", alert_reason="Delivery to hook failed")
+    assert recent_warnings.list_newest_first()[0].about == "Delivery to hook failed"
+    assert b"Delivery" not in out.getvalue()
