@@ -45,7 +45,7 @@ def _split_values(_ctx: click.Context, _parameter: click.Parameter, texts: tuple
 
 
 def parse_time_option(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
-    """Convert a date, a time, `today`, `yesterday` or an age such as `7d` to RFC 3339. Times without a zone are in UTC."""
+    """Convert a date, a time, `today`, `yesterday` or an age such as `7d` to RFC 3339. The default zone is UTC."""
     return None if text is None else _convert_time(_resolve_day_word(text), direction=-1)
 
 

@@ -381,7 +381,8 @@ async def test_audit_list_names_alerts_and_takes_today_and_yesterday(monkeypatch
         monkeypatch.setattr("acme_manager.admin_cli.options.get_current_time", cli.scene.services.clock.now)
         cli.scene.services.audit.record_system_action("problem.begin", None, detail="The CA is unavailable")
         for options in ("--since today --through today", "--since Yesterday --action alert.open"):
-            assert "alert.open  The CA is unavailable" in await cli.text(f"audit list {options}")
+            output = await cli.text(f"audit list {options}")
+            assert "alert.open The CA is unavailable" in " ".join(output.split())
         assert "alert.open" not in await cli.text("audit list --through yesterday")
         await cli.run("audit list --through soon", expect=2)
 
