@@ -107,7 +107,7 @@ def replace_key(
     warnings = details.get("warnings", [])
     if not warnings and details["status"] == "untrusted":  # some flaws show only in comparison with the old version
         warnings = [details["message"]]
-    hosts = _wait_for_hosts(session, reference, result["old_serial"])
+    hosts = _wait_for_hosts(session, reference, result["old_serial"], details)
     session.print_result(
         {**result, "new_serial": details["serial"], "hosts_with_revoked": hosts, "warnings": warnings},
         f"Replaced the key of {reference.label}, and revoked the old certificate {result['old_serial']}.",
@@ -134,24 +134,26 @@ def _warn_about_imported_versions(session: Session, reference: CertificateRef) -
         print_note(f"Warning: the imported version {serial} stays valid until you revoke it at its CA.", "yellow")
 
 
-def _wait_for_hosts(session: Session, reference: CertificateRef, old_serial: str) -> list[str]:
-    """Give agents time to deploy the new certificate, and return the hosts that still have a revoked version."""
+def _wait_for_hosts(session: Session, reference: CertificateRef, old_serial: str, replaced: JsonObject) -> list[str]:
+    """Give agents time to deploy the new certificate, and return the hosts that still have an earlier version."""
+    serials = {old_serial, *(version["serial"] for version in replaced["versions"] if version.get("serial"))}
+    earlier_serials = serials - {replaced["serial"]}
     hosts: list[str] = []
     with show_progress(f"Waiting for the hosts of {reference.label}"):
         for _ in poll(_DEPLOYMENT_TIMEOUT_SECONDS):
             deployments = session.client.get("/certificates/details", reference.query)["deployments"]
-            hosts = [deployment["host"] for deployment in deployments if _has_revoked_version(deployment, old_serial)]
+            hosts = [
+                deployment["host"] for deployment in deployments if _has_revoked_version(deployment, earlier_serials)
+            ]
             if not hosts:
                 break
     return hosts
 
 
-def _has_revoked_version(deployment: JsonObject, old_serial: str) -> bool:
-    """Compare the serial numbers too, because the node that answers may not know of the revocation yet."""
-    return bool(deployment.get("revoked")) or old_serial in {
-        deployment["installed_serial"],
-        deployment["served_serial"],
-    }
+def _has_revoked_version(deployment: JsonObject, earlier_serials: set[str]) -> bool:
+    """Compare the serial numbers too, because the node that answers may not know of the revocations yet."""
+    serials = {deployment["installed_serial"], deployment["served_serial"]}
+    return bool(deployment.get("revoked") or serials & earlier_serials)
 
 
 def _wait_for_key_replacement(

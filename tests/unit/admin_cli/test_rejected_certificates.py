@@ -9,6 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.commands import certificate_revocation
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.runbook import get_runbook_entry
@@ -69,12 +70,24 @@ async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
         assert "Revoked on host" in await cli.text("host show mx1")
 
 
-async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate(monkeypatch):
+@pytest.mark.parametrize("is_outdated", [False, True])
+async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate(monkeypatch, is_outdated):
     monkeypatch.setattr(certificate_revocation, "_DEPLOYMENT_TIMEOUT_SECONDS", 0)
     async with open_cli() as cli, trio.open_nursery() as nursery:
         services = cli.scene.services
         await cli.run(REQUEST)
         report_current_version(cli, "mx1")
+        if is_outdated:
+            await cli.run("certificate renew mx")
+            get = ApiClient.get
+
+            def get_before_revocation_is_known(client, path, *args):
+                document = get(client, path, *args)
+                if path == "/certificates/details":
+                    document["deployments"][0]["revoked"] = False
+                return document
+
+            monkeypatch.setattr(ApiClient, "get", get_before_revocation_is_known)
         earlier_count = len(services.operations.list_operations())
 
         async def renew_when_asked():
