@@ -33,6 +33,7 @@ from acme_manager.admin_cli.text import format_command
 
 _SECRET_PARTS = frozenset({"key", "combined", "pkcs12"})
 _PKCS12_SUFFIXES = (".pfx", ".p12")
+_FILE_SUFFIXES = (".cer", ".cert", ".crt", ".der", ".jks", ".json", ".key", ".p7b", ".pem", ".txt", ".zip")
 
 
 @command(
@@ -114,10 +115,10 @@ def _infer_part(output: Path) -> str | None:
 
 
 def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *, yes: bool) -> None:
-    if not folder.is_dir():
+    if not folder.is_dir() and (folder.exists() or folder.suffix.lower() in _FILE_SUFFIXES):
         raise InvalidInput(
             f"{folder} is not a folder",
-            "Create the folder. For a single file, add --part with fullchain, key, combined or pkcs12.",
+            "Give a folder for both files. For a single file, add --part with fullchain, key, combined or pkcs12.",
         )
     stem = re.sub(r"^[.-]|[^A-Za-z0-9._-]", "_", reference.name or reference.domain)
     certificate_path = folder / f"{stem}.crt"
@@ -139,6 +140,10 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
     else:  # a dry run or a declined question must not count as a download
         _confirm_overwrite(session, part_by_path, yes=yes)
         key, fullchain = _fetch_pair_with_api_key(session.client, reference)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidInput(f"can't create the folder {folder}: {error.strerror}") from None
     for path, part in reversed(part_by_path.items()):  # the key first, while the old certificate identifies the old key
         rule = build_download_rule(part, path, lambda: fullchain)
         write_file(path, key if path == key_path else fullchain, private=path == key_path, rule=rule)
