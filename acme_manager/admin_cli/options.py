@@ -17,6 +17,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 KEY_TYPES = ("ec256", "ec384", "rsa2048", "rsa3072", "rsa4096")
 _DAYS_AGO_BY_WORD = {"today": 0, "yesterday": 1}
+_KEY_TYPE_BY_ALGORITHM = {"ec": "ec256", "rsa": "rsa2048"}
 
 
 def combine_options(*decorators: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -81,11 +82,20 @@ def normalize_key_type(text: str) -> str:
     return re.sub("^ec(dsa)?p?", "ec", re.sub("[ _-]", "", text.lower()))
 
 
+def normalize_new_key_type(text: str) -> str:
+    """Like `normalize_key_type`, but `rsa` and `ecdsa` get their usual size."""
+    key_type = normalize_key_type(text)
+    return _KEY_TYPE_BY_ALGORITHM.get(key_type, key_type)
+
+
 def omit_unset(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields whose options were given on the command line."""
     return {name: value for name, value in fields.items() if value is not None and value != []}
 
 
+new_key_type_option = click.option(
+    "--key-type", type=normalize_new_key_type, metavar="TYPE", help=f"One of {', '.join(KEY_TYPES)}. rsa means rsa2048."
+)
 limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List at most N items.")
 expires_within_option = click.option(
     "--expires-within",

@@ -140,8 +140,13 @@ def confirm(question: str, *, yes: bool) -> None:
             f"this command needs confirmation, but there is no terminal to ask: {question}",
             "Nothing was changed. To confirm, repeat the command with --yes.",
         )
-    if not click.confirm(escape_control_characters(question, keep_line_breaks=True), err=True):
+    if not ask_yes_or_no(question, default=False):
         raise CliError("canceled. Nothing was changed")
+
+
+def ask_yes_or_no(question: str, *, default: bool) -> bool:
+    """Return the user's answer. Requires a terminal: see `can_prompt`."""
+    return click.confirm(escape_control_characters(question, keep_line_breaks=True), default=default, err=True)
 
 
 def read_secret(label: str, file_name: str | None, option: str, *, repeat: bool = False) -> str:

@@ -1,4 +1,4 @@
-"""Chooses the issuer and the challenge that a request in the web UI or the CLI leaves open."""
+"""Chooses the issuer and the challenge that a request or an edit in the web UI or the CLI leaves open."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.certificates.names import clean_pasted_names, guess_dns_zone
 from acme_manager.domain.request_bodies import PreflightResult
-from acme_manager.errors import AcmeManagerError
+from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.choices import IssuerChoice, RequestFormChoices
 from acme_manager.services.preflight.check import DnsFaults
+from acme_manager.services.preflight.request import PreflightRequest
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.private_ca.purposes import CertificatePurpose, read_role_purposes
 from acme_manager.util.concurrency import map_concurrently
@@ -75,23 +76,46 @@ async def complete_request(
     if existing and existing.dns_challenge and existing.issuer == params.issuer:
         # A repeated request is refused, but its dry run must check the challenge that the certificate uses.
         return attrs.evolve(params, dns_challenge=existing.dns_challenge), notes
-    provider = await choose_wildcard_challenge(viewer, caller, params)
+    params, challenge_notes = await _complete_challenge(viewer, caller, params, params.issuer)
+    return params, [*notes, *challenge_notes]
+
+
+async def complete_update(
+    viewer: Viewer, caller: Token, params: CertificateParams, current: Certificate
+) -> tuple[CertificateParams, list[PreflightResult]]:
+    """Return an edit with the challenge that a new request would get, and notes on the choice.
+
+    The challenge stays unless the edit adds names, changes the CA, or resets the challenge.
+    """
+    if params.dns_challenge or params.http_challenge:
+        return params, []
+    if current.csr and params.csr == current.csr:  # the host's agent would undo the choice
+        return params, []
+    issuer = params.move_to or (current.next_issuer if params.issuer == current.issuer else params.issuer)
+    adds_names = not set(PreflightRequest.from_params(caller, params).names) <= set(current.identifiers)
+    if not (adds_names or issuer != current.next_issuer or current.dns_challenge or current.http_challenge):
+        return params, []
+    return await _complete_challenge(viewer, caller, params, issuer, current)
+
+
+async def _complete_challenge(
+    viewer: Viewer, caller: Token, params: CertificateParams, issuer: str, current: Certificate | None = None
+) -> tuple[CertificateParams, list[PreflightResult]]:
+    """Choose DNS-01 if the default challenge of `issuer`, which gets the order, can't validate the names."""
+    order = attrs.evolve(params, issuer=issuer, move_to="")
+    provider = await _choose_wildcard_challenge(viewer, caller, order)
     reason = "a wildcard needs DNS-01"
-    if (
-        not provider
-        and await _is_valid(caller, params)
-        and await current_services().preflight.prefers_dns_challenge(caller, params)
-    ):
-        provider = AUTO
+    if not provider and await _is_valid(caller, params, current):
         reason = "the CA may not reach this server at these names"
-    if provider:
-        method = "the DNS credentials of the zone are" if provider == AUTO else f"the DNS provider '{provider}' is"
-        notes.append(
-            PreflightResult(
-                check="challenge", ok=True if provider == AUTO else None, detail=f"{reason}, so {method} used"
-            )
-        )
-    return attrs.evolve(params, dns_challenge=provider), notes
+        with suppress(InvalidRequest):  # the issuer has no default challenge, which the order reports
+            provider = AUTO if await current_services().preflight.prefers_dns_challenge(caller, order) else ""
+    if not provider:
+        return params, []
+    method = "the DNS credentials of the zone are" if provider == AUTO else f"the DNS provider '{provider}' is"
+    note = PreflightResult(
+        check="challenge", ok=True if provider == AUTO else None, detail=f"{reason}, so {method} used"
+    )
+    return attrs.evolve(params, dns_challenge=provider), [note]
 
 
 async def find_order_faults(caller: Token, params: CertificateParams) -> DnsFaults:
@@ -101,11 +125,17 @@ async def find_order_faults(caller: Token, params: CertificateParams) -> DnsFaul
     return await current_services().preflight.find_dns_faults(caller, params)
 
 
-async def _is_valid(caller: Token, params: CertificateParams) -> bool:
+async def _is_valid(caller: Token, params: CertificateParams, current: Certificate | None = None) -> bool:
     actions = current_services().certificates.actions
     try:
         await preparse_large_san_and_csr(params)
-        actions.authorization.authorize_certificate(caller, actions.validate_request_params(caller, params))
+        if current is None:
+            requested = actions.validate_request_params(caller, params)
+        else:
+            requested = actions.validate_changes(caller, params, current)
+            if current.imported:  # no CA rule has been applied to these names yet
+                actions.authorization.check_limits_of_new_issuer(caller, requested)
+        actions.authorization.authorize_certificate(caller, requested)
     except AcmeManagerError:
         return False
     return True
@@ -143,7 +173,7 @@ def _is_internal_name(name: str) -> bool:
     return "." not in name or name.endswith(_INTERNAL_SUFFIXES)
 
 
-async def choose_wildcard_challenge(viewer: Viewer, caller: Token, params: CertificateParams) -> str:
+async def _choose_wildcard_challenge(viewer: Viewer, caller: Token, params: CertificateParams) -> str:
     """Return the DNS challenge for a wildcard that the issuer's default can't validate; empty if none is clear.
 
     The credentials of the zone come first, then the only provider, then a provider that already serves the domain.
@@ -152,7 +182,7 @@ async def choose_wildcard_challenge(viewer: Viewer, caller: Token, params: Certi
     issuers = services.issuers
     names = _list_names(params)
     bases = [name.removeprefix("*.") for name in names if name.startswith("*.")]
-    if params.dns_challenge or params.http_challenge or not bases:
+    if not bases:
         return ""
     if params.issuer not in issuers.names() or issuers.is_private_ca(params.issuer):
         return ""

@@ -16,21 +16,23 @@ from acme_manager.admin_cli.commands.certificate_lookup import (
     list_readable_ids,
     select_certificate,
 )
+from acme_manager.admin_cli.commands.certificate_order import check_automation, choose_issuer
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,
     confirm_action,
     confirmation_options,
+    describe_changes,
     end_if_dry_run,
     reject_lost_names,
     request_impacts,
 )
 from acme_manager.admin_cli.durations import convert_day_range
-from acme_manager.admin_cli.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import is_noteworthy
 from acme_manager.admin_cli.object_names import format_id, format_owner, split_owner
-from acme_manager.admin_cli.options import KEY_TYPES, limit_option, list_option, normalize_key_type, omit_unset
+from acme_manager.admin_cli.options import limit_option, list_option, new_key_type_option, omit_unset
 from acme_manager.admin_cli.output import Columns, can_prompt, print_note, read_secret, show_progress
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_relative_time, format_time
@@ -168,7 +170,7 @@ def import_certificate(
 @click.argument("certificate")
 @_owner_option
 @list_option("--domain", "domains", metavar="DOMAIN", help="The complete list of names, the primary name first.")
-@click.option("--key-type", type=normalize_key_type, metavar="TYPE", help=f"One of {', '.join(KEY_TYPES)}.")
+@new_key_type_option
 @click.option("--subject", metavar="DN", help="Further subject attributes, such as 'O=Example Inc,C=US'.")
 @click.pass_obj
 def print_csr(
@@ -236,7 +238,7 @@ def cancel_csr(session: Session, certificate: str, owner: str | None, yes: bool)
 @command("automate", examples="acme-manager certificate automate shop --to letsencrypt")
 @click.argument("certificate")
 @_owner_option
-@click.option("--to", "issuer", required=True, metavar="ISSUER", help="The ACME issuer or private CA.")
+@click.option("--to", "issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or the only issuer.")
 @click.option("--dns-challenge", metavar="PROVIDER", help="Validate with DNS-01 at this provider; see 'dns show'.")
 @click.option("--http-challenge", metavar="SOLVER", help="Validate with HTTP-01, such as with 'builtin'.")
 @confirmation_options
@@ -245,28 +247,28 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
     """Switch an imported certificate to automatic renewal.
 
     The server orders a certificate for the same names now. Its hosts need no change. If the order fails, the imported
-    certificate stays.
+    certificate stays. With --dry-run, the exit code is 4 if a check fails.
     """
     reference = find_certificate(session.client, certificate, owner, None)
-    body = {**_identify(reference), **omit_unset(settings)}
+    client = session.client
+    if settings["issuer"] is None:
+        settings["issuer"] = choose_issuer(client, reference.owner, "--to")
     issuer = settings["issuer"]
-    if session.is_dry_run and not session.client.get("/certificates/details", reference.query)["settings"].get(
-        "imported"
-    ):
+    records = client.get("/certificate/metadata", reference.query)
+    if not records:
+        raise CliError(f"the certificate {reference.label} does not exist")
+    stored = records[0]
+    if session.is_dry_run and not stored.get("imported"):
         raise InvalidInput(f"{reference.label} is not an imported certificate")
-    updates = [
-        {"id": reference.id, "names": [stored["domain"], stored.get("san", "")], "issuer": issuer}
-        for stored in session.client.get("/certificate/metadata", reference.query)
-    ]
-    impacts = request_impacts(session, session.client, "update", certificate_updates=updates)
+    findings, choice = check_automation(session, reference, stored, omit_unset(settings))
+    update = {"id": reference.id, "names": [stored["domain"], stored.get("san", "")], "issuer": issuer}
+    impacts = list(filter(is_noteworthy, request_impacts(session, client, "update", certificate_updates=[update])))
+    action = f"Replace {reference.label} with a certificate from {issuer}"
     warning = "Its clients must trust that CA."
-    confirm_action(
-        session,
-        f"Replace {reference.label} with a certificate from {issuer}",
-        yes=yes,
-        warning=warning,
-        impacts=list(filter(is_noteworthy, impacts)),
-    )
+    changes = describe_changes({}, choice)
+    end_if_dry_run(session, action, warning=warning, objects=changes, impacts=impacts, findings=findings)
+    confirm_action(session, action, yes=yes, warning=warning, objects=changes, impacts=impacts)
+    body = {**_identify(reference), **omit_unset(settings), **choice}
     with show_progress(f"Ordering from {issuer}"):
         record = _post(session.client, "/certificate/automate", reference.owner, body)
     session.print_result(

@@ -17,11 +17,11 @@ from acme_manager.admin_cli.text import format_command, format_count
 
 _MAX_CANDIDATES = 10
 
-certificate_argument = combine_options(
-    click.argument("certificate"),
+selection_options = combine_options(
     click.option("--owner", metavar="OWNER", help="The owner, if several certificates match."),
     click.option("--issuer", metavar="ISSUER", help="The issuer, if several certificates match."),
 )
+certificate_argument = combine_options(click.argument("certificate"), selection_options)
 
 
 class CertificateRef(NamedTuple):

@@ -22,6 +22,7 @@ from acme_manager.admin_cli.commands.certificate_lookup import (
     find_certificate,
     find_certificate_or_order,
     format_certificate_command,
+    selection_options,
 )
 from acme_manager.admin_cli.commands.certificate_rename import preview_rename, rename_for_update
 from acme_manager.admin_cli.confirmation import (
@@ -37,20 +38,20 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.admin_cli.durations import DAYS, convert_day_range
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, describe_impact, is_noteworthy
 from acme_manager.admin_cli.labels import edit_labels, split_labels
 from acme_manager.admin_cli.object_names import format_id, split_owner, split_owner_of_address
 from acme_manager.admin_cli.options import (
-    KEY_TYPES,
     combine_options,
     edit_domains,
     list_option,
-    normalize_key_type,
+    new_key_type_option,
     omit_unset,
 )
 from acme_manager.admin_cli.output import (
+    ask_yes_or_no,
     can_prompt,
     confirm,
     is_terminal,
@@ -78,7 +79,7 @@ _skip_checks_option = click.option(
     "--skip-checks", is_flag=True, help="Order even if a check finds a problem. Default without a terminal."
 )
 _setting_options = combine_options(
-    click.option("--key-type", type=normalize_key_type, metavar="TYPE", help=f"One of {', '.join(KEY_TYPES)}."),
+    new_key_type_option,
     click.option(
         "--csr",
         type=click.Path(readable=False),
@@ -167,7 +168,7 @@ def request_certificate(
     _print_notes_and_warnings(prepared)
     # The server has made no choice, or is too old to choose.
     if "issuer" not in body:
-        body["issuer"] = _choose_issuer(client, owner)
+        body["issuer"] = choose_issuer(client, owner, "--issuer")
     has_wildcard = any("*" in domain for domain in domains)
     if has_wildcard and not body.keys() & {"dns_challenge", "http_challenge"}:
         body["dns_challenge"] = _choose_dns_challenge(client, body["issuer"])
@@ -233,7 +234,8 @@ def update_certificate(
     cleared = {name.replace("-", "_") for name in options["clear"]}
     if not changes and not cleared:
         raise InvalidInput("no change was given", "Run 'acme-manager certificate update --help' to see the settings.")
-    target = _choose_id_after_update(client, reference, stored[0], changes)
+    may_ask = can_prompt() and not (options["yes"] or session.is_dry_run)
+    target = _choose_id_after_update(client, reference, stored[0], changes, may_ask=may_ask)
     rename_impacts = []
     if target != reference:
         changes["name"] = target.name
@@ -255,7 +257,7 @@ def update_certificate(
     if not stored[0].get("imported"):
         _warn_about_zero_renewal_days(changes)
     body = {**current_settings, **changes, "revoke": options["revoke_old"]}
-    _check_and_confirm_update(
+    body |= _check_and_confirm_update(
         session, reference, body, options, differences=differences, impacts=impacts, rename_impacts=rename_impacts
     )
     with (
@@ -285,17 +287,20 @@ def update_certificate(
 @command(
     "renew",
     examples="""
-    acme-manager certificate renew www.example.com
+    acme-manager certificate renew www.example.com shop.example.com
     # Test the renewal, and order nothing
     acme-manager certificate renew www.example.com --dry-run
     """,
 )
-@certificate_argument
+@click.argument("certificates", nargs=-1, required=True, metavar="CERTIFICATE...")
+@selection_options
 @click.option("--dry-run", is_flag=True, help="Test the renewal without an order. The exit code is 4 if a check fails.")
 @allow_in_use_option
 @click.pass_obj
-def renew_certificate(session: Session, /, dry_run: bool, allow_in_use: bool, **selection: Any) -> int:
-    """Renew a certificate now.
+def renew_certificate(
+    session: Session, /, certificates: tuple[str, ...], dry_run: bool, allow_in_use: bool, **selection: Any
+) -> int:
+    """Renew one or more certificates now.
 
     If names in use would be lost, or fewer clients would trust the new certificate, the command shows the impact and
     asks for confirmation.
@@ -305,8 +310,26 @@ def renew_certificate(session: Session, /, dry_run: bool, allow_in_use: bool, **
     """
     if dry_run and allow_in_use:
         raise click.UsageError("a dry run reports every problem: use --dry-run without --allow-in-use")
+    if session.json and len(certificates) > 1:
+        raise InvalidInput("--json takes one certificate", "For several, use 'acme-manager operation renew'.")
+    references = [find_certificate(session.client, certificate, **selection) for certificate in certificates]
+    if len(references) == 1:
+        return _renew(session, references[0], dry_run=dry_run, allow_in_use=allow_in_use)
+    exit_codes = []
+    for reference in dict.fromkeys(references):
+        print_line(f"{reference.label}:")
+        try:
+            exit_codes.append(_renew(session, reference, dry_run=dry_run, allow_in_use=allow_in_use))
+        except NoAccess:
+            raise
+        except CliError as error:
+            error.show()
+            exit_codes.append(error.exit_code)
+    return next(filter(None, exit_codes), ExitCode.SUCCESS)
+
+
+def _renew(session: Session, reference: CertificateRef, *, dry_run: bool, allow_in_use: bool) -> int:
     client = session.client
-    reference = find_certificate(client, **selection)
     if dry_run:
         with show_progress("Checking the renewal"):
             report = _check_renewal(client, reference, preflight=True)
@@ -384,14 +407,15 @@ def _encode_issuer_change(stored: JsonObject, issuer: str | None) -> JsonObject:
 
 
 def _choose_id_after_update(
-    client: ApiClient, reference: CertificateRef, stored: JsonObject, changes: JsonObject
+    client: ApiClient, reference: CertificateRef, stored: JsonObject, changes: JsonObject, *, may_ask: bool
 ) -> CertificateRef:
     """Return an ID with a name, if the update changes the primary domain in the ID. Raises InvalidInput."""
     domain = str(changes.get("domain", stored["domain"])).lower().removesuffix(".")
     spellings = {domain}
     with suppress(UnicodeError):
         spellings.add(domain.encode("idna").decode())
-    if reference.name or stored["domain"].lower().removesuffix(".") in spellings:
+    old_domain = stored["domain"].lower().removesuffix(".")
+    if old_domain in spellings or reference.name not in {"", name_after_domain(old_domain)}:
         return reference
     if not domain or "/" in domain:
         advice = f"Give a DNS name or an IP address instead of '{domain}'."
@@ -402,8 +426,21 @@ def _choose_id_after_update(
     elif not client.is_admin:
         advice = "Use an admin API key, or request a new certificate."
     else:
-        return CertificateRef(reference.owner, name=name_after_domain(domain))
+        renamed = CertificateRef(reference.owner, name=name_after_domain(domain))
+        return _offer_rename(reference, renamed, may_ask=may_ask) if reference.name else renamed
+    if reference.name:
+        return reference
     raise InvalidInput(f"the primary domain of {reference.label} can't change", advice)
+
+
+def _offer_rename(current: CertificateRef, renamed: CertificateRef, *, may_ask: bool) -> CertificateRef:
+    """Return the ID for a certificate that is named after its old primary domain. Scripts may rely on that name."""
+    if may_ask:
+        question = f"Also rename {current.label} to {renamed.name}? Scripts then need the new name."
+        return renamed if ask_yes_or_no(question, default=True) else current
+    rename = format_certificate_command("rename", current.id, renamed.name)
+    print_note(f"Note: the certificate keeps the name {current.name}. To change the name too, run: {rename}")
+    return current
 
 
 def _describe_differences(current: JsonObject, changes: JsonObject) -> list[str]:
@@ -561,9 +598,13 @@ def _check_and_confirm_update(
     differences: list[str],
     impacts: list[JsonObject],
     rename_impacts: list[JsonObject],
-) -> None:
-    """Return if the update may be sent. A dry run ends the command here. Raises CliError."""
-    findings = _check_update(session, reference, {**body, "moved_from": reference.id} if rename_impacts else body)
+) -> JsonObject:
+    """Return the server's choice of a challenge, if the update may be sent. A dry run ends here. Raises CliError."""
+    checked = {**body, "choose_challenge": "dns-challenge" not in options["clear"]}
+    if rename_impacts:
+        checked["moved_from"] = reference.id
+    findings, choice = _check_update(session, reference, checked, must_be_valid=bool(rename_impacts))
+    differences = [*differences, *describe_changes({}, choice)]
     rename_losses = list(filter(is_noteworthy, rename_impacts))
     impacts = [*impacts, *rename_losses]
     action = f"Update {reference.label}"
@@ -577,10 +618,31 @@ def _check_and_confirm_update(
         confirm_action(session, action, yes=options["yes"], warning=warning, objects=differences, impacts=impacts)
     else:
         confirm_update(session, action, yes=options["yes"], objects=differences, impacts=impacts)
+    return choice
 
 
-def _check_update(session: Session, reference: CertificateRef, body: JsonObject) -> list[JsonObject]:
-    """Return the results of all checks for a dry run, and otherwise only the faults that block the order."""
+def check_automation(
+    session: Session, reference: CertificateRef, stored: JsonObject, settings: JsonObject
+) -> tuple[list[JsonObject], JsonObject]:
+    """Check the switch of an imported certificate to automatic renewal, with the results of `_check_update`."""
+    cleared = {"renewal_note", "renewal_days"}
+    if "dns_challenge" in settings or "http_challenge" in settings:
+        cleared |= {"dns_challenge", "http_challenge"}
+    body = {name: stored[name] for name in _SETTING_FIELDS if name in stored and name not in cleared}
+    body |= {**settings, "moved_from": reference.id, "choose_challenge": True}
+    findings, choice = _check_update(session, reference, body)
+    if not session.is_dry_run:
+        _report_blockers(findings, stop=False)
+    return findings, choice
+
+
+def _check_update(
+    session: Session, reference: CertificateRef, body: JsonObject, *, must_be_valid: bool = False
+) -> tuple[list[JsonObject], JsonObject]:
+    """Return the findings, and the request field for a challenge that the server has chosen.
+
+    The findings are the results of all checks for a dry run, and otherwise only the faults that block the order.
+    """
     try:
         with show_progress("Checking the update"):
             response = session.client.request(
@@ -590,18 +652,18 @@ def _check_update(session: Session, reference: CertificateRef, body: JsonObject)
                 body={**body, "blockers_only": not session.is_dry_run},
             )
     except ApiError as error:
-        if "moved_from" in body:
-            raise  # before the rename
+        if must_be_valid:
+            raise
         if not session.is_dry_run:
-            return []  # the update itself reports the error, and records it in the audit log
+            return [], {}  # the update itself reports the error, and records it in the audit log
         if error.status not in {*_MISSING_ROUTE_STATUSES, HTTPStatus.FORBIDDEN}:
             raise
         # An older server, or a read-only caller, can still show the changes.
         print_note(f"Warning: the server did not run the preflight checks: {error.message}", "yellow")
-        return []
+        return [], {}
     report = response.json()
     _warn_about_risks(report)
-    return list(report["findings"])
+    return list(report["findings"]), omit_unset({"dns_challenge": report.get("dns_challenge")})
 
 
 def _warn_about_risks(report: JsonObject) -> None:
@@ -639,19 +701,19 @@ def _report_blockers(blockers: list[JsonObject], *, stop: bool) -> None:
         print_note(f"Warning: {blocker['detail']}", "yellow")
 
 
-def _choose_issuer(client: ApiClient, owner: str | None) -> str:
+def choose_issuer(client: ApiClient, owner: str | None, option: str) -> str:
     """Return the default issuer, or else the only issuer that the caller may use. Raises InvalidInput."""
     issuers = client.get("/certificates/options", {"owner": owner})["issuers"]
     if len(issuers) == 1:
         return str(issuers[0]["name"])
     for issuer in issuers:
         if issuer.get("default"):
-            print_note(f"Using the default issuer: --issuer {issuer['name']}.")
+            print_note(f"Using the default issuer: {option} {issuer['name']}.")
             return str(issuer["name"])
     advice = "Add one of these options:"
     for issuer in issuers:
         description = issuer["description"] or ("private CA" if issuer.get("is_private_ca") else "")
-        advice += f"\n  --issuer {issuer['name']}: {description}".removesuffix(": ")
+        advice += f"\n  {option} {issuer['name']}: {description}".removesuffix(": ")
     if client.is_admin:
         advice += "\nTo choose once for all requests, run 'acme-manager issuer set-default ISSUER'."
     if not issuers and client.is_admin:

@@ -27,6 +27,8 @@ from acme_manager.admin_cli.options import combine_options, limit_option, reason
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
+    ask_yes_or_no,
+    can_prompt,
     color_by_severity,
     confirm,
     print_fields,
@@ -264,16 +266,24 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
 @confirmation_options
 @click.pass_obj
 def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: bool, yes: bool) -> None:
-    """Remove a host that no longer exists. Its certificates stay, and by default its token too.
+    """Remove a host that no longer exists. Its certificates stay.
+
+    On a terminal, an administrator is asked whether to revoke the host's token. With --yes, the token stays valid
+    unless you add --revoke-tokens.
 
     An administrator can remove a host at any time. If its agent still runs, the host reappears within an hour.
     """
     client = session.admin_client if revoke_tokens else session.client
     host = _find_host(client, name, owner)
+    kept_token_ids = [] if revoke_tokens else _list_unrevoked_token_ids(client, host)
+    may_ask = client.is_admin and can_prompt() and not (yes or session.is_dry_run)
+    question = "Also revoke the host's token, which has access to certificates and private keys?"
+    if may_ask and _are_enrollment_tokens(client, kept_token_ids) and ask_yes_or_no(question, default=True):
+        revoke_tokens = True
+        kept_token_ids = []
     consequence = ", and revoke its tokens" if revoke_tokens else ""
     impacts = request_impacts(session, client, "revoke", tokens=host["token_ids"]) if revoke_tokens else []
     action = f"Remove the host {format_with_owner(host['name'], host['owner'])}{consequence}"
-    kept_token_ids = [] if revoke_tokens else _list_unrevoked_token_ids(client, host)
     objects = _describe_checked_endpoints(client, [host])
     objects += [f"The token {token_id} will not be revoked" for token_id in kept_token_ids]
     confirm_action(session, action, yes=yes, objects=objects, impacts=impacts)
@@ -285,6 +295,12 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
             f"If nothing else uses the token, run as an administrator: {format_command('token', 'revoke', token_id)}",
             "yellow",
         )
+
+
+def _are_enrollment_tokens(client: ApiClient, token_ids: list[str]) -> bool:
+    """Return True if there are tokens, and all are from install commands. A removal can't revoke other tokens."""
+    purposes = [client.get(build_path("token", token_id)).get("purpose", "") for token_id in token_ids]
+    return bool(purposes) and all(purpose.startswith("host ") for purpose in purposes)
 
 
 def _list_unrevoked_token_ids(client: ApiClient, host: JsonObject) -> list[str]:

@@ -23,6 +23,7 @@ from acme_manager.admin_cli.options import (
     list_option,
     no_wait_option,
     normalize_key_type,
+    normalize_new_key_type,
     omit_unset,
     parse_time_option,
     reason_option,
@@ -77,7 +78,7 @@ def renew(session: Session, /, **options: Any) -> int:
 @reason_option()
 @list_option("--revoke-token", "end_tokens", metavar="TOKEN", help="With keyCompromise, first revoke this token.")
 @click.option("--same-key", is_flag=True, help="With keyCompromise, let hosts keep the keys that they generated.")
-@click.option("--new-key-type", type=normalize_key_type, metavar="TYPE", help="The type of the new keys.")
+@click.option("--new-key-type", type=normalize_new_key_type, metavar="TYPE", help="The type of the new keys.")
 @click.option("--days", type=DAYS, help="Spread the work over this many days.")
 @click.option("--drill", "share", type=click.IntRange(1, 100), metavar="PERCENT", help="Run a drill on this share.")
 @click.option("--any-time", is_flag=True, help="With --days or --drill, also work outside maintenance windows.")

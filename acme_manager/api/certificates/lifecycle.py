@@ -26,7 +26,7 @@ from acme_manager.actions.certificates.listing import (
     encode_certificate_metadata,
 )
 from acme_manager.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
-from acme_manager.actions.certificates.request_defaults import complete_request, find_order_faults
+from acme_manager.actions.certificates.request_defaults import complete_request, complete_update, find_order_faults
 from acme_manager.actions.certificates.update_checks import check_update, find_update_faults
 from acme_manager.api.access.queued_requests import (
     QueuedRequestResponse,
@@ -102,6 +102,7 @@ from acme_manager.http_server.responses.json import (
     stream_encoded_json_list,
 )
 from acme_manager.services.certificate_store.versions import CertificateVersion
+from acme_manager.services.certificates.actions import certificate_id_from_params
 from acme_manager.services.impact.model import Impact
 from acme_manager.services.impact.updates import analyze_finished_renewal, report_dropped_names
 from acme_manager.services.orders.manual import CsrStillPending
@@ -112,12 +113,14 @@ routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 
 @attrs.frozen(kw_only=True)
 class UpdateCheckParams(CertificateParams):
-    """The body of PUT `/api/v1/certificate`, with two more fields.
+    """The body of PUT `/api/v1/certificate`, with three more fields.
 
+    - `choose_challenge`: choose the challenge as the web UI and the CLI do, and check the update with that choice.
     - `blockers_only`: report only the DNS faults that would make the CA refuse the order, which is faster.
     - `moved_from`: the current ID of a certificate that will be renamed to `name` before the update.
     """
 
+    choose_challenge: bool = False
     blockers_only: bool = False
     moved_from: str = ""
 
@@ -761,9 +764,13 @@ async def check_certificate() -> Response:
     return _build_check_report(findings)
 
 
-def _build_check_report(findings: Sequence[PreflightResult]) -> Response:
+def _build_check_report(
+    findings: Sequence[PreflightResult], dns_challenge: str | msgspec.UnsetType = msgspec.UNSET
+) -> Response:
     ok = all(finding.ok is not False for finding in findings)
-    return json_response(PreflightReportResponse(ok=ok, findings=_convert_results(findings)))
+    return json_response(
+        PreflightReportResponse(ok=ok, findings=_convert_results(findings), dns_challenge=dns_challenge)
+    )
 
 
 @check_routes.post("/update/check")
@@ -781,18 +788,26 @@ async def check_certificate_update() -> Response:
     Validates the update, and runs the checks of POST `/api/v1/certificate/check` if the update needs an order. The
     status is 200 even if these checks fail: see `ok` in the response. Requires the scope `update`.
     """
-    _, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
+    viewer, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
+    actions = current_services().certificates.actions
     current = None
     if params.moved_from:
-        current = current_services().certificates.actions.get_for_change(
-            CertificateId.from_key(params.moved_from), caller
-        )
+        current = actions.get_for_change(CertificateId.from_key(params.moved_from), caller)
+    update: CertificateParams = params
+    notes: list[PreflightResult] = []
+    if params.choose_challenge:
+        edited = current or actions.get_for_change(certificate_id_from_params(caller, params), caller)
+        update, notes = await complete_update(viewer, caller, params, edited)
+    choice = update.dns_challenge if notes else msgspec.UNSET
     if not params.blockers_only:
-        return _build_check_report(await check_update(caller, params, current))
-    faults = await find_update_faults(caller, params, current)
+        return _build_check_report([*await check_update(caller, update, current), *notes], choice)
+    faults = await find_update_faults(caller, update, current)
     return json_response(
         PreflightReportResponse(
-            ok=not faults.blockers, findings=_convert_results(faults.blockers), risks=_convert_results(faults.risks)
+            ok=not faults.blockers,
+            findings=_convert_results(faults.blockers),
+            risks=_convert_results(faults.risks),
+            dns_challenge=choice,
         )
     )
 

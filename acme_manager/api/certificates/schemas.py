@@ -111,12 +111,14 @@ class PreflightCheckResponse(PreflightResult, frozen=True, kw_only=True, omit_de
 class PreflightReportResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The results of all preflight checks of a certificate request. `ok` is false if any check failed.
 
-    With `blockers_only`, `risks` lists the DNS faults that don't stop the order.
+    With `blockers_only`, `risks` lists the DNS faults that don't stop the order. With `choose_challenge`,
+    `dns_challenge` is the value to send with the update, if the server has made a choice.
     """
 
     ok: bool
     findings: list[PreflightCheckResponse]
     risks: list[PreflightCheckResponse] | msgspec.UnsetType = msgspec.UNSET
+    dns_challenge: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):

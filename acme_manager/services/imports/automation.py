@@ -52,7 +52,7 @@ class RenewalAutomation:
             )
         if params.issuer in {"", current.issuer}:
             raise InvalidRequest("choose the ACME issuer or private CA that is to renew the certificate", "issuer")
-        ordered = self.certificates.validate_changes(caller, _build_order_params(current, params), current)
+        ordered = self.certificates.validate_changes(caller, build_order_params(current, params), current)
         # Anybody can make a certificate to import, so the new issuer's rules apply to all of its names.
         self.certificates.authorization.authorize_new_issuer(caller, ordered)
         check_csr_has_new_key(self.deps.state.bulk_requirements_for(current), ordered, current)
@@ -63,7 +63,8 @@ class RenewalAutomation:
         )
 
 
-def _build_order_params(current: Certificate, params: AutomationParams) -> CertificateParams:
+def build_order_params(current: Certificate, params: AutomationParams) -> CertificateParams:
+    """Return the settings of an imported certificate after the switch. Raises InvalidRequest."""
     settings = {name: getattr(current, name) for name in REQUEST_FIELDS}
     settings |= {"issuer": params.issuer, "csr": current.csr, "renewal_note": ""}
     if not current.csr:  # the lead time for a purchase would waste most of a short lifetime

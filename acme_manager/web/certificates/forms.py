@@ -26,8 +26,8 @@ from acme_manager.actions.certificates.rename import preview_rename, rename_with
 from acme_manager.actions.certificates.request_defaults import (
     IssuersByPurpose,
     can_choose_issuer_by_name,
-    choose_wildcard_challenge,
     complete_request,
+    complete_update,
     find_order_faults,
     group_issuers_by_purpose,
 )
@@ -398,7 +398,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     check_no_concurrent_edit(form, _build_update_baseline_form(certificate))
-    requested = await _preselect_challenge_for_update(viewer, _apply_new_identity(form, certificate), certificate)
+    requested, _ = await _complete_update_form(viewer, form, certificate)
     params = _parse_update_form(requested, certificate)
     caller = viewer.get_acting_token(certificate.owner)
     await preparse_large_san_and_csr(params)
@@ -468,7 +468,7 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     """Show the form again with a preview of the update. While the user types, the script uses only the preview."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     caller = viewer.get_acting_token(certificate.owner)
-    requested = await _preselect_challenge_for_update(viewer, _apply_new_identity(form, certificate), certificate)
+    requested, notes = await _complete_update_form(viewer, form, certificate)
     params = _parse_update_form(requested, certificate)
     reissue_fields = None
     impact = None
@@ -484,7 +484,7 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     return await render_page(
         _UPDATE_TEMPLATE,
         viewer,
-        **await _build_update_form_context(viewer, form, certificate, reissue_fields, results, impact),
+        **await _build_update_form_context(viewer, form, certificate, reissue_fields, [*results, *notes], impact),
     )
 
 
@@ -519,13 +519,14 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
     return replace(impact, warnings=[*impact.warnings, *rename.warnings, *losses])
 
 
-async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: Certificate) -> Form:
-    """Select a DNS challenge if the edit adds a wildcard that the issuer's default challenge can't validate."""
-    if any(identifier.wildcard for identifier in current.identifiers):
-        return form
+async def _complete_update_form(viewer: Viewer, form: Form, current: Certificate) -> tuple[Form, list[PreflightResult]]:
+    """Return the edit form with its new ID and the automatic challenge, and notes on the choice."""
+    form = _apply_new_identity(form, current)
     caller = viewer.get_acting_token(current.owner)
-    provider = await choose_wildcard_challenge(viewer, caller, _parse_update_form(form, current))
-    return form.with_values(challenge=f"dns:{provider}") if provider else form
+    params, notes = await complete_update(viewer, caller, _parse_update_form(form, current), current)
+    if notes:
+        form = form.with_values(challenge=f"dns:{params.dns_challenge}")
+    return form, notes
 
 
 def _apply_new_identity(form: Form, current: Certificate) -> Form:

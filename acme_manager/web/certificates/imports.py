@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import attrs
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates import imports
 from acme_manager.actions.certificates.details import find_visible_certificate
+from acme_manager.actions.certificates.request_defaults import complete_update
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate, certificate_to_json
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.imports.requests import AutomationParams, CsrParams, ImportedCertificateParams, ImportOptions
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.impact.updates import analyze_issuer_change
+from acme_manager.services.imports.automation import build_order_params
 from acme_manager.services.imports.review import ImportNotConfirmed
 from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner
@@ -158,6 +161,9 @@ async def submit_automation(viewer: Viewer, form: Form) -> Response:
     analyzer = current_services().impact
     impact = await analyze_issuer_change(analyzer, certificate, params.issuer)
     require_confirmed_impact(form, impact)
+    order, notes = await complete_update(viewer, caller, build_order_params(certificate, params), certificate)
+    if notes:
+        params = attrs.evolve(params, dns_challenge=order.dns_challenge)
     await current_services().imports.automation.begin_switch(caller, certificate.id, params)
     return redirect_to(build_certificate_page_url(certificate, flash="renewing"))
 

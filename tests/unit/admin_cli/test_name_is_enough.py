@@ -349,3 +349,28 @@ async def test_import_and_host_need_no_owner(tmp_path, interface):
         assert site.find("shop").imported
         assert "curl" in output
         assert '"default/shop"' in await site.run("host install-commands --json")
+
+
+async def test_renewal_of_several_certificates_continues_after_a_failure(tmp_path):
+    (tmp_path / "bought.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
+    async with open_site() as site:
+        await site.run(f"certificate import {tmp_path}/bought.pem --name bought --yes")
+        await site.request("cli", DOMAIN)
+        before = site.find()
+        await site.run(f"certificate renew {DOMAIN} typo", 1)
+        await site.run(f"certificate renew {DOMAIN} bought --json", 2)
+        assert site.find() == before
+        await site.run(f"certificate renew bought {DOMAIN} {DOMAIN}", 1)
+        assert site.find().renewal_count == before.renewal_count + 1
+
+
+async def test_rsa_certificate_is_downloaded_to_a_new_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with open_site() as site:
+        await site.run(f"certificate request {DOMAIN} --key-type RSA")
+        assert site.find().key_type == "rsa2048"
+        for output, exit_code in (("yaml", 2), ("www.pem", 2), ("nas --dry-run", 0)):
+            await site.run(f"certificate download {DOMAIN} -o {output}", exit_code)
+        assert not list(tmp_path.iterdir())
+        await site.run(f"certificate download {DOMAIN} -o nas/tls")
+        assert (tmp_path / f"nas/tls/{DOMAIN}.crt").is_file()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.token import hash_secret
 from tests.parts.admin_cli import run_cli
@@ -46,6 +48,17 @@ async def test_host_removal_names_the_token_that_stays():
         assert token_id in await cli.text("token list")
         await cli.run(f"{find_advised_command(output)} --yes")
         assert token_id not in await cli.text("token list")
+
+
+@pytest.mark.parametrize(("option", "answer", "is_kept"), [("", True, False), ("", False, True), ("--yes", True, True)])
+async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is_kept):
+    for module in ("commands.host", "output"):
+        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda question, **_: answer or question.startswith("Remove"))
+    async with open_cli() as cli:
+        [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
+        await cli.run(f"host remove {HOST} {option}")
+        assert (token_id in await cli.text("token list")) is is_kept
 
 
 async def test_review_of_an_sso_name_points_to_the_api_key():

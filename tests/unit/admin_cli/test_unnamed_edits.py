@@ -1,17 +1,22 @@
 """A certificate without a name gets another issuer or primary domain in one step."""
 
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import attrs
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.config.model import DnsCredentials
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from tests.fakes.dns import MemoryLookup
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.api.served import serving
 from tests.unit.api.world import open_api
+from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.services.orders.fallback_ca import second_ca
 from tests.unit.services.world import ALICE, certificate_params, open_world
 from tests.unit.web.browser import administrator
@@ -120,3 +125,68 @@ async def test_rename_keeps_the_history():
         assert first.serial.lstrip("0") in page.text
         assert "No recent orders" not in page.text
         assert "Version 0" not in page.text
+
+
+async def test_name_follows_the_domain_back_only_after_a_question(monkeypatch):
+    async with open_site() as site:
+        await site.run(f"certificate update {DOMAIN} --domain {NEW_DOMAIN}")
+        undo = f"certificate update {NEW_DOMAIN} --domain {DOMAIN}"
+        assert f"certificate rename {NEW_DOMAIN} {DOMAIN}" in await site.run(undo)
+        await site.run(f"certificate update {NEW_DOMAIN} --domain {NEW_DOMAIN}")
+        monkeypatch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
+        monkeypatch.setattr("click.confirm", lambda _question, default, **_: default)
+        await site.run(undo)
+        assert site.find(DOMAIN).domain == DOMAIN
+
+
+def close_port_80_and_add_credentials(site, monkeypatch):
+    probe = mock.AsyncMock(return_value=(None, "connection refused"))
+    object.__setattr__(site.api.services.preflight, "probe_http01", probe)
+    check = mock.AsyncMock(return_value=[PreflightResult(check="dns-01", ok=True, detail="works")])
+    monkeypatch.setattr("acme_manager.services.preflight.dns.check_dns01_prerequisites", check)
+    credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org", "example.com"))}
+    site.configure(dns_credentials=credentials)
+    monkeypatch.setattr(site.api.services.preflight.dns, "_credentials", credentials)
+
+
+@in_both_interfaces
+@pytest.mark.parametrize(
+    ("option", "field", "value", "expected"),
+    [
+        ("--add-domain", "san", f"*.{NEW_DOMAIN}", "auto"),
+        ("--add-domain", "san", NEW_DOMAIN, "auto"),
+        ("--new-issuer", "move_to", "second", "auto"),
+        ("--label", "labels", "env=prod", ""),
+    ],
+)
+async def test_edit_gets_the_challenge_of_a_new_request(monkeypatch, interface, option, field, value, expected):
+    async with open_site() as site:
+        close_port_80_and_add_credentials(site, monkeypatch)
+        if interface == "cli":
+            await site.run(f"certificate update {DOMAIN} {option} {value}")
+        else:
+            await edit(site, **{field: value})
+        assert site.find().dns_challenge == expected
+
+
+@in_both_interfaces
+async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_path, interface):
+    (tmp_path / "bought.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
+    async with open_site() as site:
+        await site.run(f"certificate import {tmp_path}/bought.pem --yes")
+        assert "--to second" in await site.run("certificate automate shop.example.com", expect=2)
+        site.configure(issuers={"test": site.api.services.settings.issuers["test"]})
+        site.api.services.preflight.dns.lookup = MemoryLookup({}, ["example.com"])
+        await site.run("certificate automate shop.example.com --dry-run", expect=4)
+        close_port_80_and_add_credentials(site, monkeypatch)
+        if interface == "cli":
+            assert "DNS credentials" in await site.run("certificate automate shop.example.com --dry-run")
+            await site.run("certificate automate shop.example.com --yes")
+        else:
+            browser = await administrator(site.api)
+            page = await browser.get("certificate-automate?owner=default&issuer=imported&domain=shop.example.com")
+            page = await browser.submit(page.form("certificate-automate"), new_issuer="test")
+            if page.status != 303:
+                await browser.submit(page.form("certificate-automate"))
+            await site.api.settle()
+        assert site.find("imported/shop.example.com").dns_challenge == "auto"
