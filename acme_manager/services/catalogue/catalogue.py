@@ -604,10 +604,12 @@ class CertificateCatalogue:
             cache[access] = cached
         return cached[1]
 
-    async def list_failed_first_requests(self, access: CertificateAccessFilter, limit: int) -> list[CertificateId]:
-        """Return the IDs of the latest failed requests that have left no certificate."""
+    async def list_failed_first_requests(
+        self, access: CertificateAccessFilter, limit: int
+    ) -> list[IssuanceAttemptEntry]:
+        """Return the latest failed requests that have left no certificate."""
         now = await self._rows.refresh_dirty_rows()
-        return [work.id for work in self._list_failed_requests(access, now, limit) if work.attempt.outcome != "removed"]
+        return [work for work in self._list_failed_requests(access, now, limit) if work.attempt.outcome != "removed"]
 
     def _list_failed_requests(
         self, access: CertificateAccessFilter, now: datetime, limit: int
