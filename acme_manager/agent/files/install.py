@@ -31,7 +31,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -197,6 +197,11 @@ def lock_certificate_folder(paths: CertificatePaths, *, folder_mode: int | None)
         raise _convert_to_install_error(paths, error) from error
 
 
+def _lock_public_paths(paths: CertificatePaths) -> AbstractContextManager[None]:
+    """Lock out the installations of other certificates, which may use the same public paths and temporary files."""
+    return lock_folder(paths.certificate.parent)
+
+
 def get_previous_version_number(paths: CertificatePaths) -> int | None:
     """Return the number of the version before the installed one; None if there is none."""
     installed_number = get_installed_version_number(paths)
@@ -251,7 +256,9 @@ def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInsta
     if not paths.uses_plain_files:
         require_symlink_support(paths.versions)
     _recover_interrupted_install(paths)
-    _adopt_unmanaged_files(paths, {paths.certificate, paths.key, paths.chain, *(new.public_path for new in files)})
+    needed_paths = {paths.certificate, paths.key, paths.chain, *(new.public_path for new in files)}
+    with _lock_public_paths(paths):
+        _adopt_unmanaged_files(paths, needed_paths)
     new_number = _write_version_folder(paths, files, ownership)
     _delete_unused_versions(paths, new_number)
     if paths.uses_plain_files:  # plain files are written in place, which does not update their permissions
@@ -364,15 +371,16 @@ def _recover_interrupted_install(paths: CertificatePaths) -> None:
         shutil.rmtree(unfinished_folder)
     restore_marker_symlinks(paths)
     # Temporary files may exist beside the public paths.
-    for path in (
-        *_list_current_and_former_paths(paths),
-        paths.current,
-        paths.copied,
-    ):
-        if _get_temporary_path(path).is_symlink() or (
-            _read_version_marker(paths.copied) is not None and _get_temporary_path(path).is_file()
+    with _lock_public_paths(paths):
+        for path in (
+            *_list_current_and_former_paths(paths),
+            paths.current,
+            paths.copied,
         ):
-            _get_temporary_path(path).unlink()
+            if _get_temporary_path(path).is_symlink() or (
+                _read_version_marker(paths.copied) is not None and _get_temporary_path(path).is_file()
+            ):
+                _get_temporary_path(path).unlink()
     if was_install_interrupted(paths) and (number := get_installed_version_number(paths)):
         activate_version(paths, number)
 
@@ -493,7 +501,7 @@ def find_paths_with_former_extensions(paths: CertificatePaths, public_path: Path
 def activate_version(paths: CertificatePaths, number: int) -> None:
     """Switch the public paths to a version, and remove the paths for which the version has no file."""
     version = paths.versions / str(number)
-    with lock_folder(paths.certificate.parent):  # another certificate may be about to take one of the names
+    with _lock_public_paths(paths):
         active_paths = [
             path
             for path in paths.list_public_paths()

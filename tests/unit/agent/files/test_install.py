@@ -13,8 +13,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
+from acme_manager.agent.files.folders import lock_folder
 from acme_manager.agent.files.install import (
     InstallRefused,
+    _get_temporary_path,
     install_certificate_files,
     lock_certificate_folder,
     remove_certificate_files,
@@ -56,6 +58,23 @@ def test_old_version_referenced_by_a_service_config_is_kept(tmp_path: Path, monk
     settings.write_text(f"ssl_certificate_key {at.key};\n")
     install_files(at, "five")
     assert not key.exists()
+
+
+def test_install_changes_no_public_path_while_another_certificate_is_activated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("acme_manager.agent.files.folders._LOCK_TIMEOUT_SECONDS", 0)
+    shop = paths(tmp_path, "shop")
+    other = paths(tmp_path, "shop.ca")
+    assert shop.chain == other.certificate
+    shop.chain.write_text("unmanaged")
+    temporary_link = _get_temporary_path(other.certificate)
+    with lock_folder(tmp_path):
+        temporary_link.symlink_to(other.current / other.certificate.name)
+        with pytest.raises(InstallRefused, match="locked"):
+            install_files(shop, "one")
+    assert temporary_link.is_symlink()
+    assert not shop.chain.is_symlink()
 
 
 def test_rollback_restores_all_files_of_the_previous_version(tmp_path: Path) -> None:
