@@ -61,7 +61,6 @@ from acme_manager.storage.embedded.decisions import format_name_list
 from acme_manager.storage.embedded.folder import (
     StorageFolder,
     format_snapshot_file_name,
-    is_storage_folder_locked,
     open_storage_folder,
 )
 from acme_manager.storage.embedded.node import StorageNode
@@ -118,10 +117,10 @@ async def _build_node(config: Config, flags: Flags) -> StorageNode:
 
 @asynccontextmanager
 async def _connect_to_running_storage(node: StorageNode) -> AsyncIterator[BaoAdminClient]:
-    """Yield a client of this node's OpenBao. Raises Conflict or NotFound if OpenBao does not run."""
+    """Yield a client of this node's OpenBao. Raises EmbeddedStorageFailed or NotFound if OpenBao does not run."""
     async with node.make_admin_client(node.keys) as admin_client:
-        if not await admin_client.is_responding():
-            raise _build_storage_down_error(node.folder.path)
+        if not await admin_client.wait_for_running_server(node.folder.path):
+            raise NotFound(f"no server is running on the storage in {node.folder.path}: start the server first")
         yield admin_client
 
 
@@ -228,12 +227,6 @@ async def _print_secrets_replaced_by_snapshot(node: StorageNode, vault: VaultCon
         f"Would first save the current data to a snapshot in {node.folder.path}. Only OpenBao can read a snapshot, so "
         "a dry run can't show its secrets, or whether its storage secret is the cluster's"
     )
-
-
-def _build_storage_down_error(path: Path) -> Conflict | NotFound:
-    if is_storage_folder_locked(path):
-        return Conflict(f"the server is running, but its embedded storage in {path} is down: see the server log")
-    return NotFound(f"no server is running on the storage in {path}: start the server first")
 
 
 async def _restore_into_running_cluster(

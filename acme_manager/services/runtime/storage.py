@@ -46,13 +46,16 @@ async def run_embedded_storage_for_command(
 
 
 async def must_start_embedded_storage(config: Config) -> bool:
-    """Return True if a command uses this host's embedded storage, and no server runs that storage."""
+    """Return True if a command uses this host's embedded storage, and no server runs that storage.
+
+    Waits for a server that is restarting its OpenBao. Raises EmbeddedStorageFailed if that OpenBao stays down.
+    """
     if config.vault.socket is None or config.embedded is None:
         return False
     from acme_manager.storage.embedded.admin_client import BaoAdminClient  # noqa: PLC0415 few configurations need it
 
     async with BaoAdminClient(config.vault) as admin_client:
-        return not await admin_client.is_responding()
+        return not await admin_client.wait_for_running_server(config.embedded.path)
 
 
 @asynccontextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 import msgspec
@@ -11,9 +12,14 @@ import trio
 from hvac.api.auth_methods import AppRole
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.storage.embedded.timeouts import REQUEST_TIMEOUT_SECONDS
+from acme_manager.errors import EmbeddedStorageFailed
+from acme_manager.storage.embedded.folder import is_storage_folder_locked
+from acme_manager.storage.embedded.timeouts import REQUEST_TIMEOUT_SECONDS, RESTART_TIMEOUT_SECONDS
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.storage.transport import VaultTransport
+from acme_manager.util.concurrency import raise_on_timeout
+
+_RESTART_POLL_SECONDS = 0.1
 
 
 class BaoHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +62,21 @@ class BaoAdminClient:
             await self.fetch_health()
         except VaultNoResponseError:
             return False
+        return True
+
+    async def wait_for_running_server(self, folder: Path) -> bool:
+        """Return True once the local OpenBao responds, or False if no server uses the storage in `folder`.
+
+        A server keeps the folder locked while it restarts OpenBao. Raises EmbeddedStorageFailed if OpenBao stays down.
+        """
+        down_error = EmbeddedStorageFailed(
+            f"the server is running, but its embedded storage in {folder} is down: see the server log"
+        )
+        with raise_on_timeout(RESTART_TIMEOUT_SECONDS, down_error):
+            while not await self.is_responding():
+                if not is_storage_folder_locked(folder):
+                    return False
+                await trio.sleep(_RESTART_POLL_SECONDS)
         return True
 
     async def log_in(self) -> None:

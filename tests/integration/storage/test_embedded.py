@@ -19,8 +19,14 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.config.model import VaultConfig
-from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, IssuanceFailed, StorageUnavailable
-from acme_manager.services.runtime.storage import run_embedded_storage
+from acme_manager.errors import (
+    ConfigInvalid,
+    EmbeddedStorageFailed,
+    EmbeddedStorageUnusable,
+    IssuanceFailed,
+    StorageUnavailable,
+)
+from acme_manager.services.runtime.storage import must_start_embedded_storage, run_embedded_storage
 from acme_manager.storage.embedded import certificates
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.certificates import NodeCertificate, issue_node_certificate
@@ -49,6 +55,26 @@ async def test_embedded_storage_needs_only_a_folder_and_a_secret(tmp_path: Path)
             assert (await beside.get(KEY)).value == {"a": "b"}
         os.kill(find_openbao_pid(), signal.SIGKILL)
         assert await storage.put(KEY, {"a": "c"}, expected=1) == 2
+
+
+async def test_a_command_waits_while_the_server_restarts_openbao(tmp_path: Path) -> None:
+    config = build_config(tmp_path, StorageSecret(bytes(32)), free_port())
+    async with open_test_storage(config) as server_storage:
+        await server_storage.put(KEY, {"a": "b"}, expected=0)
+        os.kill(find_openbao_pid(), signal.SIGKILL)
+        async with open_test_storage(config) as command_storage:
+            assert (await command_storage.get(KEY)).value == {"a": "b"}
+
+
+async def test_a_command_reports_a_server_whose_openbao_stays_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = build_config(tmp_path, StorageSecret(bytes(32)), free_port())
+    assert await must_start_embedded_storage(config)
+    monkeypatch.setattr("acme_manager.storage.embedded.admin_client.RESTART_TIMEOUT_SECONDS", 0.3)
+    async with open_storage_folder(tmp_path):
+        with pytest.raises(EmbeddedStorageFailed, match="is down: see the server log"):
+            await must_start_embedded_storage(config)
 
 
 async def test_write_succeeds_although_no_member_takes_over_after_a_step_down(tmp_path: Path) -> None:
