@@ -324,6 +324,8 @@ class LeaderForwarder:
     async def _forward_to_leader(self, request: ApiRequest, deadline: float) -> Response:
         body = await request.read_body_bytes()
         leader = self._cluster.get_leader_name()
+        if self._cluster.is_leader_silent():  # a pooled connection would accept the request, with an unknown outcome
+            raise NotLeader(f"the leader '{leader}' has stopped renewing its lease: retry in a few seconds", leader)
         url = self._get_leader_url()
         seconds_left = f"{max(deadline - trio.current_time(), 0.001):.3f}"
         outgoing = build_forwarded_request(

@@ -401,8 +401,9 @@ async def test_a_write_waits_for_the_next_leader() -> None:
 
 async def test_a_write_waits_as_long_as_the_lease_of_a_silent_leader_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Follower(NOWHERE)
-    monkeypatch.setattr(Follower, "is_leader_silent", lambda _cluster: True)
-    async with open_server() as leader, follower(cluster, waits=IMPATIENT) as client:
+    async with open_server() as silent, open_server() as leader, follower(cluster, waits=IMPATIENT) as client:
+        cluster.url = silent.url  # accepts connections, and would refuse the token
+        monkeypatch.setattr(Follower, "is_leader_silent", lambda _cluster: cluster.url == silent.url)
         bearer = leader.api.token()
 
         async def elect() -> None:
