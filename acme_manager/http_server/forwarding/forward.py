@@ -133,6 +133,7 @@ class LeaderForwarder:
         self._write_gate = WriteGate()
         self._held_requests = HeldRequestQueue(cluster.wait_for_leader_change)
         self._forwarded_writes = 0  # that a leader has responded to
+        self._last_leader_response_at = -math.inf  # to a forwarded write; monotonic
 
     async def run_on_leader(
         self, request: ApiRequest, handler: Callable[[], Awaitable[Response]], is_ready_leader: Callable[[], bool]
@@ -201,6 +202,7 @@ class LeaderForwarder:
                     await self._held_requests.hold(has_state_changed, self._get_timeouts().retry_delay)
             else:
                 self._forwarded_writes += 1
+                self._last_leader_response_at = trio.current_time()
                 await self._wait_for_replication(request, response.headers.get(STAMP_HEADER))
                 return response
 
@@ -263,13 +265,14 @@ class LeaderForwarder:
         """Return until when to retry a request that has just failed without effect. The first `deadline` is infinite.
 
         An election that has just begun is worth waiting for, whatever its cause. During a long outage, requests fail
-        quickly.
+        quickly. A leader that answers other writes is only busy, so each response extends the deadline.
         """
         if self._is_election_expected():
             return math.inf
         now = trio.current_time()
         if isinstance(error, NotLeader):
-            return min(deadline, now + self._get_timeouts().leader_election)
+            timeout = self._get_timeouts().leader_election
+            return max(min(deadline, now + timeout), self._last_leader_response_at + timeout)
         return now
 
     async def _run_locally(self, handler: Callable[[], Awaitable[Response]], deadline: float) -> Response:

@@ -121,8 +121,8 @@ async def send_to_leader(transport: httpx.AsyncBaseTransport, request: httpx.Req
         reason = _ERROR_DESCRIPTIONS.get(type(error)) or _describe_root_cause(error)
         if isinstance(error, _ERRORS_BEFORE_SENDING):
             raise NotLeader(
-                f"{server} can't be reached: {reason}. Check that the leader is running and that this node can "
-                "connect to it",
+                f"{server} can't be reached: {reason}. Check that the leader is running and not overloaded, and "
+                "that this node can connect to it",
                 leader,
             ) from error
         raise OutcomeUnknown(f"{server} did not respond ({reason}). {OUTCOME_UNKNOWN_ADVICE}") from error

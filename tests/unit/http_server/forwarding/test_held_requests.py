@@ -112,3 +112,26 @@ async def test_writes_held_through_a_long_election_still_wait_for_the_new_leader
         await trio.sleep(1)
         outage.end()
     assert outage.statuses == [200] * 50
+
+
+class Overload(Outage):
+    """A forwarder whose leader accepts one write per second."""
+
+    next_accepted_at = 0.0
+
+    async def _respond(self) -> Response:
+        if trio.current_time() < self.next_accepted_at:
+            raise NotLeader("the connection attempt timed out")
+        self.next_accepted_at = trio.current_time() + 1
+        return Response()
+
+
+async def test_writes_are_retried_up_to_the_hold_limit_while_the_leader_answers_other_writes(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    overload = Overload("unreachable leader")
+    async with trio.open_nursery() as nursery:
+        for _ in range(10):
+            nursery.start_soon(overload.write)
+    assert overload.statuses[:5] == [200] * 5
+    assert overload.statuses[-1] == 503
