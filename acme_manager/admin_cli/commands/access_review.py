@@ -93,6 +93,11 @@ def print_access_review(review: JsonObject) -> None:
     if not review["history_complete"]:
         since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")
+    elif review.get("history_expired"):  # earlier servers don't send the field
+        print_note(
+            f"Warning: audit entries before {format_time(review['history_since'])} have expired (-audit.keep). "
+            "Older key downloads, logins, tokens and requests are missing."
+        )
 
 
 def _print_certificates(heading: str, certificates: JsonObject) -> None:

@@ -114,6 +114,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
     - `key_search_complete`: false if other certificates with a downloaded key may be missing. Repeat the request.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
+    - `history_expired`: true if the oldest audit entries have expired, so that their key downloads are missing.
     - `history_since`: the time of the oldest audit entry that was searched.
     - `history_gaps`: the periods whose key downloads, logins, tokens and requests may be missing, newest first.
     """
@@ -133,6 +134,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     changed_settings: list[ChangedSetting]
     key_search_complete: bool
     history_complete: bool
+    history_expired: bool
     history_since: str | None
     history_gaps: list[AuditGap]
 
@@ -331,6 +333,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         ],
         key_search_complete=review.is_key_search_complete,
         history_complete=review.history.is_complete,
+        history_expired=review.history.has_expired_entries,
         history_since=format_unix_milliseconds(searched_back_to) if searched_back_to else None,
         history_gaps=review.history.gaps,
     )

@@ -47,6 +47,7 @@ class AccessHistory:
 
     person: Person | None
     is_complete: bool = False
+    has_expired_entries: bool = False  # whether retention has removed the start of the log
     searched_back_to: int = 0
     gaps: list[AuditGap] = attrs.field(factory=list)  # newest first
     owner_by_token: dict[str, str] = attrs.field(factory=dict)
@@ -145,7 +146,12 @@ async def read_access_history(audit: AuditLog, person: Person | None = None) -> 
     scan = AccessEventScan()
     with trio.move_on_after(_SEARCH_TIMEOUT_SECONDS), suppress(Unavailable):
         await audit.scan_access_events(scan)
-    history = AccessHistory(person=person, is_complete=scan.is_complete, searched_back_to=scan.back_to)
+    history = AccessHistory(
+        person=person,
+        is_complete=scan.is_complete,
+        has_expired_entries=scan.has_expired_entries,
+        searched_back_to=scan.back_to,
+    )
     yielder = PeriodicYielder()
     for field in ("number", "at"):  # the time decides, because an entry can reach the log late
         scan.events.sort(key=attrgetter(field))

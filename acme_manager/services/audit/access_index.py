@@ -70,6 +70,7 @@ class AccessEventScan:
     events: list[AccessEvent] = attrs.field(factory=list)
     back_to: int = 0
     is_complete: bool = False
+    has_expired_entries: bool = False  # whether retention has removed the start of the log
 
 
 @attrs.define
@@ -126,6 +127,7 @@ class AccessIndex:
 
     async def read_events(self, head: AuditChainHead, scan: AccessEventScan) -> bool:
         """Add the events of the hash chain to `scan`, and return True if every segment was covered."""
+        scan.has_expired_entries = head.first > 1
         walk = _ChainWalk(scan, head.first, head.last, head.digest)
         spans = [span for span in reversed(await self._list_spans()) if head.first <= span.last <= head.last]
         for start in range(0, len(spans), _MAX_CONCURRENT_READS):

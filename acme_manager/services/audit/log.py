@@ -347,13 +347,28 @@ class AuditLog:
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
-        if self._ring.is_leader():
+        while self._ring.is_leader():
             cutoff = to_unix_milliseconds(self._clock.certainly_passed_time() - timedelta(seconds=retention_seconds))
-            async with self._write_lock:
+            async with self._write_lock:  # new entries are stored between the steps
                 purged_count = await self._segments.purge_segments_before(cutoff)
-            if purged_count:
-                self.access_index.request_update()
-                _log.info("old audit log entries removed", segments=purged_count)
+                if not purged_count:
+                    await self._remove_purged_entries_from_map(cutoff)
+                    return
+            self.access_index.request_update()
+            _log.info("old audit log entries removed", segments=purged_count)
+
+    async def _remove_purged_entries_from_map(self, cutoff_ms: int) -> None:
+        """Remove the expired entries that precede the oldest segment, also after an earlier leader's purge."""
+        if all(entry.at >= cutoff_ms for entry in self._slots.values()):
+            return
+        head = await self._segments.read_head()
+        oldest_entries = await self._segments.read_segment_entries(head.first)
+        if not oldest_entries:
+            return
+        last_purged_number = min(oldest_entries[0].number - 1, self._last_stored_number)
+        for key, entry in list(self._slots.items()):
+            if entry.number <= last_purged_number and entry.at < cutoff_ms:
+                self._ring.remove(key)
 
     async def __call__(self, _term: int) -> None:
         """As the leader, store pending entries for as long as this node leads. Never returns."""

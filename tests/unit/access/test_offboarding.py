@@ -12,6 +12,7 @@ import pytest
 import trio
 import trio.testing
 
+from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.origin import CredentialOrigin, Person
@@ -513,6 +514,20 @@ async def test_review_lists_a_team_whose_contact_the_person_has_changed():
         assert review["changed_settings"] == [{"kind": "Team", "name": TEAM}]
         await site.delete_team()
         assert (await site.administer("GET", "/access-review?user=ann"))["changed_settings"] == []
+
+
+async def test_review_warns_about_expired_audit_entries(monkeypatch, capsys):
+    async def scan_purged_log(_audit, scan):
+        scan.is_complete = True
+        scan.has_expired_entries = True
+        scan.back_to = 1_750_000_000_000
+
+    async with open_site() as site:
+        monkeypatch.setattr(AuditLog, "scan_access_events", scan_purged_log)
+        print_access_review(await site.administer("GET", f"/access-review?team={TEAM}"))
+        assert "audit entries before 2025-06" in capsys.readouterr().err
+        browser = await administrator(site.api)
+        assert "audit entries have expired" in (await browser.get(f"access-review?team={TEAM}")).text
 
 
 async def test_incomplete_review_does_not_call_its_subject_unknown(monkeypatch):

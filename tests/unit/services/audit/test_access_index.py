@@ -16,6 +16,7 @@ import trio
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.audit.actions import TRANSFER_TARGET_PREFIX
 from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import StorageUnavailable
@@ -166,6 +167,22 @@ async def test_expired_events_leave_the_index(autojump_clock):
         await trio.sleep(1)
         assert await current.storage.list(INDEX) == [f"{INDEX}/8-8"]
         assert await current.whole()
+
+
+async def test_one_purge_removes_all_expired_entries_from_storage_and_the_map(autojump_clock, monkeypatch):
+    monkeypatch.setattr("acme_manager.services.audit.segments._MAX_PURGED_SEGMENTS", 2)
+    async with indexing_leader(downloads=7) as current:
+        assert not (await read_access_history(current.audit)).has_expired_entries
+        current.clock.at += timedelta(days=2)
+        current.does("recent")
+        await trio.sleep(4)
+        await current.audit.purge_expired_entries(86400)
+        assert await current.stored() == ["recent"]
+        page = await current.audit.search(AuditSearchCriteria(), limit=100)
+        assert (len(page.entries), page.complete) == (1, True)
+        history = await read_access_history(current.audit)
+        assert (history.is_complete, history.has_expired_entries) == (True, True)
+        assert not list_downloaded(history)
 
 
 @pytest.mark.parametrize("segment", [1, 3, 6])
