@@ -21,7 +21,7 @@ from tests.parts.program import new_folder
 _MAX_REQUEST_BYTES = 1 << 17  # arguments and environment
 _EXIT_TIMEOUT_SECONDS = 60.0
 # Started in place of the script. It passes its standard streams, environment and working directory to a fork.
-_STAND_IN = """#!{python}
+_STAND_IN = """#!{python} -S
 import json, os, socket, sys
 with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as fork:
     fork.connect({path!r})

@@ -48,7 +48,14 @@ async def violations(scene: Scene, route: Route, principal: Principal) -> list[s
     await scene.world.base.collections.flush()  # or the request would store the deferred changes of the set-up
     before = scene.snapshot()
     audit = scene.services.audit
-    with patch.object(audit, "_log_and_count_entry", wraps=audit._log_and_count_entry) as log_entry:
+    log_entry = audit._log_and_count_entry
+    entries: list[AuditRecord] = []
+
+    def record_and_log_entry(entry: AuditRecord) -> None:
+        entries.append(entry)
+        log_entry(entry)
+
+    with patch.object(audit, "_log_and_count_entry", record_and_log_entry):
         reply = await scene.send(principal, "HEAD" if route.head else route.method, path, kind, body)
     after = scene.snapshot()
     changed = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
@@ -56,7 +63,7 @@ async def violations(scene: Scene, route: Route, principal: Principal) -> list[s
     failures = [*_outcome_violations(route, principal, reply, changed)]
     failures += _disclosures(route, principal, reply, request=path + json.dumps(body))
     if route.is_write and principal in route.allowed:
-        failures += _audit_violations(route, [call.args[0] for call in log_entry.call_args_list])
+        failures += _audit_violations(route, entries)
     return [f"{route.rule} as {principal.name}: {violation}" for violation in failures]
 
 

@@ -12,8 +12,8 @@ import json
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
-from copy import copy
 from datetime import timedelta
+from functools import cache
 from typing import Any
 from unittest import mock
 from urllib.parse import urlencode
@@ -105,6 +105,12 @@ class ClusterWithDeadNode(SingleNode):
         self.put("storage accepted", b"1")
 
 
+@cache
+def _is_in_snapshot(key: str) -> bool:
+    ignored = ("audit", "/access-changes", "/ca-metadata/")
+    return not key.startswith(CA_METADATA_PREFIX) and not any(part in key for part in ignored)
+
+
 @attrs.frozen
 class Reply:
     status: int
@@ -143,10 +149,13 @@ class Scene:
 
     def snapshot(self) -> dict[str, object]:
         """Return all shared and stored records, except the logs and the cache of the CAs' directories."""
-        shared = {key: value for key, value in self.world.cluster.items("") if not key.startswith(CA_METADATA_PREFIX)}
-        stored = {key: [*map(copy, versions)] for key, versions in self.world.storage._histories.items()}
-        ignored = ("audit", "/access-changes", "/ca-metadata/")
-        return {key: value for key, value in (shared | stored).items() if not any(part in key for part in ignored)}
+        shared = {key: value for key, value in self.world.cluster._entries.items() if _is_in_snapshot(key)}
+        stored = {
+            key: [(version.info, version.value) for version in versions]
+            for key, versions in self.world.storage._histories.items()
+            if _is_in_snapshot(key)
+        }
+        return shared | stored
 
     async def acme_client(self, principal: Principal) -> Client:
         """Return the principal's ACME client. Only the two ACME principals have an account."""

@@ -15,7 +15,7 @@ from tests.unit.acme_server.world import open_acme_test_server
 STEPS = 25
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 24))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))])
 async def test_credentials_obtain_exactly_what_the_model_allows(seed):
     site = Site(random.Random(seed))
     steps_left = STEPS

@@ -12,6 +12,8 @@ from tests.unit.access.principals import EVERYBODY, OTHER_TEAM
 from tests.unit.access.routes import LOGIN_ROUTES, ROUTES
 from tests.unit.access.scene import open_scene
 
+pytestmark = pytest.mark.usefixtures("reused_alert_count")
+
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):

@@ -110,7 +110,7 @@ async def remove_entry_and_return(host: Host, entry: dict, *, plain: bool, resto
 
 
 @pytest.mark.parametrize("plain", [False, True])
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 30))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
 async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, plain: bool) -> None:
     chance = random.Random(seed)
     entry = {**WWW, "formats": ["combined"]}

@@ -76,7 +76,7 @@ def choose_change(rng):
     return rng.choices(changes, weights=[8, 6, 2, 1])[0]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 async def test_health_and_previews_agree_with_real_renewals(seed):
     rng = random.Random(seed)
     async with open_api_with_dns() as api:

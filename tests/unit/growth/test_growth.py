@@ -178,6 +178,7 @@ def _drop_repeated_single_values(operations: Sequence[Operation]) -> list[Operat
 
 
 @pytest.mark.parametrize("is_exhaustive", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.usefixtures("reused_alert_count")  # the Overview page still collects the alerts
 async def test_work_is_linear_in_stored_data_and_in_every_parameter(is_exhaustive: bool) -> None:
     async with open_filled_node(_USUAL_RECORDS) as small, open_filled_node(_SCALE * _USUAL_RECORDS) as large:
         operations = [*await list_api_operations(small), *await list_ui_operations(small)]

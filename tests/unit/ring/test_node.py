@@ -27,7 +27,7 @@ from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
 from tests.unit.ring.world import Running, VirtualClock, World, literally, until, virtually
 
-SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 5))]  # simulations have hundreds
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))]  # simulations have hundreds
 
 
 def the_others_have(world: World, key: str, value: bytes | None) -> Callable[[], bool]:

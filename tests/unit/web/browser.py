@@ -53,10 +53,12 @@ class Element:
         return matches[0]
 
     def _inside(self) -> Iterator[Element]:
-        for part in self.parts:
+        pending = self.parts[::-1]
+        while pending:
+            part = pending.pop()
             if isinstance(part, Element):
                 yield part
-                yield from part._inside()
+                pending += part.parts[::-1]
 
     def _texts(self) -> Iterator[str]:
         for part in self.parts:
@@ -284,9 +286,10 @@ class _Parser(HTMLParser):
         self.handle_endtag(tag)
 
     def handle_endtag(self, tag: str) -> None:
-        if tag in {one.tag for one in self._open[1:]}:
-            while self._open.pop().tag != tag:
-                pass
+        for depth in range(len(self._open) - 1, 0, -1):
+            if self._open[depth].tag == tag:
+                del self._open[depth:]
+                return
 
     def handle_data(self, data: str) -> None:
         self._open[-1].parts.append(data)

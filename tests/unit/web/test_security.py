@@ -23,6 +23,8 @@ from tests.unit.web.planting import ALICE, open_planted
 from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.web.security_checks import check_headers, check_link, check_markup
 
+pytestmark = pytest.mark.usefixtures("reused_alert_count")
+
 POLICY = {
     "default-src": "'none'",
     "script-src": "'self'",
@@ -70,7 +72,7 @@ async def test_pages_have_security_headers_and_no_inline_code() -> None:
         assert (page.status, page.goes_to) == (303, "../certificate")
 
 
-async def test_forms_require_the_csrf_token_of_the_same_session() -> None:
+async def test_forms_require_the_csrf_token_of_the_same_session(take_turns) -> None:
     async with open_planted() as api:
         alice, again, admin = await owner(api), await owner(api), await administrator(api)
         own, other, theirs = [(await one.get()).form("logout").values["form_token"] for one in (alice, again, admin)]
@@ -79,19 +81,14 @@ async def test_forms_require_the_csrf_token_of_the_same_session() -> None:
         for path, form in post_routes(api):
             viewer, token, foreign = (admin, theirs, own) if form.who is Role.ADMIN else (alice, own, other)
             fields = fill_placeholders(form.fields, ALICE.place)
-            for invalid in (
-                {},
-                {"form_token": ""},
-                {"form_token": "x"},
-                {"form_token": foreign},
-                {"form_token": token[:-1]},
-            ):
+            wrong_tokens = (foreign, *take_turns(("", "x", token[:-1])))
+            for invalid in ({}, *({"form_token": wrong_token} for wrong_token in wrong_tokens)):
                 page = await viewer.post(path, fields | invalid)
                 assert page.status == 403, (path, invalid)
                 assert "PRIVATE" not in page.body
                 check_headers(page)
             sent = urlencode(fields | {"form_token": token})
-            for site in ("cross-site", "same-site", "nonsense"):
+            for site in take_turns(("cross-site", "same-site", "nonsense")):
                 assert await _status(viewer, path, sent, {"Sec-Fetch-Site": site}) == 403, (path, site)
             # The token is not accepted in the URL, and a body that is not a form has no fields.
             assert await _status(viewer, f"{path}?{sent}", "", {}) == 403

@@ -33,19 +33,16 @@ async def test_loaded_state_is_frozen_out_of_garbage_collection(autojump_clock: 
         record_ids = set(map(id, records))
         return sum(id(tracked) in record_ids for tracked in gc.get_objects())
 
-    try:
-        async with run_in_background(lambda: freeze_gc_periodically(loaded)):
-            await trio.sleep(3600)
-            assert count_tracked_records() == 1000
-            loaded.set()
-            await trio.sleep(3600)
-            assert count_tracked_records() == 0
-            records += [[number] for number in range(10)]
-            assert count_tracked_records() == 10
-            await trio.sleep(86400)
-            assert count_tracked_records() == 0
-    finally:
-        gc.unfreeze()
+    async with run_in_background(lambda: freeze_gc_periodically(loaded)):
+        await trio.sleep(3600)
+        assert count_tracked_records() == 1000
+        loaded.set()
+        await trio.sleep(3600)
+        assert count_tracked_records() == 0
+        records += [[number] for number in range(10)]
+        assert count_tracked_records() == 10
+        await trio.sleep(86400)
+        assert count_tracked_records() == 0
 
 
 async def test_many_connections_keep_young_generations_small_and_suspend_full_collections(
@@ -77,19 +74,16 @@ async def test_old_garbage_is_collected_once_the_heap_has_doubled(
     loaded.set()
     garbage = weakref.ref(Cycle())
     gc.freeze()
-    try:
-        async with run_in_background(partial(collect_when_heap_has_doubled, loaded)):
-            await trio.sleep(600)
-            tasks = MANY_TASKS
-            blocks = 600_000  # the connections explain this growth
-            await trio.sleep(600)
-            assert garbage() is not None
-            blocks = 1_200_000
-            await trio.sleep(600)
-            assert garbage() is None
-            garbage = weakref.ref(Cycle())
-            gc.freeze()
-            await trio.sleep(600)
-            assert garbage() is not None  # the heap has not doubled again
-    finally:
-        gc.unfreeze()
+    async with run_in_background(partial(collect_when_heap_has_doubled, loaded)):
+        await trio.sleep(600)
+        tasks = MANY_TASKS
+        blocks = 600_000  # the connections explain this growth
+        await trio.sleep(600)
+        assert garbage() is not None
+        blocks = 1_200_000
+        await trio.sleep(600)
+        assert garbage() is None
+        garbage = weakref.ref(Cycle())
+        gc.freeze()
+        await trio.sleep(600)
+        assert garbage() is not None  # the heap has not doubled again

@@ -16,8 +16,9 @@ import trio
 
 from tests.parts.tls import server_files
 
-_PROGRAM = f"""#!{sys.executable}
-import json, os, pathlib, subprocess, sys, time
+# The program runs hundreds of times, so it imports as little as possible.
+_PROGRAM = f"""#!{sys.executable} -S
+import json, os, pathlib, sys, time
 folder, action = pathlib.Path(os.environ["FOLDER"]), sys.argv[1]
 said, state = json.load(sys.stdin), (folder / "state").read_text()
 with (folder / "runs").open("a") as file:
@@ -35,6 +36,7 @@ elif state == "refuses":
     print(json.dumps({{"error": "the import was refused"}}))
     sys.exit(1)
 elif state == "hangs":
+    import subprocess
     print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=(folder / "child").open("w"), flush=True)
     subprocess.Popen(["sleep", "600"]).wait()
 elif action == "deploy" and state != "lies":
@@ -43,6 +45,7 @@ elif action == "deploy" and state != "lies":
         print(json.dumps({{"error": "the reload failed"}}))
         sys.exit(1)
 elif action == "request":
+    import subprocess
     key = folder / "own.key"
     made = ["openssl", "req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     made += ["-subj", "/CN=" + said["domain"], "-keyout", key, "-out", "csr.pem"]

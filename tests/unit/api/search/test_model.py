@@ -151,7 +151,7 @@ class Model:
             assert {result["id"].partition("/")[0] for result in results} <= set(caller.owners)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 async def test_search_agrees_with_the_model(seed: int, autojump_clock: object) -> None:
     rng = random.Random(seed)
     async with open_api() as api:

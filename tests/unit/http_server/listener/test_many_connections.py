@@ -58,7 +58,6 @@ def without_garbage_collection() -> Iterator[None]:
     gc.disable()
     yield
     gc.enable()
-    gc.unfreeze()
 
 
 @pytest.mark.usefixtures("without_garbage_collection")

@@ -339,7 +339,7 @@ FAULTS = ["renewal fails", "revocation", "host has a stale copy", "host is down"
 EVENTS = [*FAULTS, "renewal fails", *2 * ["CA fails or recovers"], *3 * ["two days pass", "repair"]]
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 20))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
 async def test_all_interfaces_agree_after_random_faults_and_repairs(seed: int) -> None:
     rng = Random(seed)
     async with open_fleet() as fleet:

@@ -22,6 +22,11 @@ BUNDLE = PemBundle(certificate=LEAF.decode(), chain=CA_BUNDLE.decode(), key=OWN_
 ENCRYPTED_KEY = LEAF_KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, BestAvailableEncryption(PASSWORD.encode()))
 
 
+@pytest.fixture
+def key_reader_in_process():
+    """Override the fixture of all unit tests, so that these tests run the real program."""
+
+
 def make_zip(members, method=zipfile.ZIP_DEFLATED):
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", method) as archive:
