@@ -105,7 +105,7 @@ _DEPLOYMENT_COLUMNS: Columns = {
     "Deploy by": _format_deployment_deadline,
 }
 _VERSION_COLUMNS: Columns = {
-    "Version": "version",
+    "Version": lambda version: version["version"] or "earlier",
     "Serial": "serial",
     "Created": lambda version: format_time(version["created"]),
     "Valid": lambda version: version.get("valid", False),

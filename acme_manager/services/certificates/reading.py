@@ -213,6 +213,8 @@ class CertificateReader:
             else info
             for info in (version.info for version in read_versions)
         ]
+        listed_serials = {version.serial for version in versions}
+        versions += [other.info for other in others if other.info.revoked and other.info.serial not in listed_serials]
         replaced = [
             version
             for version in read_versions

@@ -139,9 +139,10 @@ class RevocationService:
         The versions of deleted certificates that had the ID are included, and marked with `is_predecessor`. Raises
         StorageUnavailable, StorageDenied.
         """
-        copies = {copy.info.serial: copy for copy in await self.unrevoked.list_valid_copies(id)}
+        valid_copies = await self.unrevoked.list_valid_copies(id)
         stored_versions = await self.versions.read_all_versions(id)
         others = self.versions.list_other_valid_certificates(stored_versions[0], id) if stored_versions else ()
+        copies = {copy.info.serial: copy for copy in _clear_foreign_numbers(valid_copies, stored_versions, others)}
         destroyed_numbers = {version.info.version for version in stored_versions if version.info.destroyed}
         existing = {
             other.info.serial: other for other in others if other.info.version not in destroyed_numbers
@@ -149,7 +150,8 @@ class RevocationService:
         by_number = {version.info.version: version for version in existing.values()}
         versions = [_fill_in_from_copy(version, by_number.get(version.info.version)) for version in stored_versions]
         listed_serials = {version.info.serial for version in versions}
-        versions += [version for serial, version in existing.items() if serial not in listed_serials]
+        unlisted = [version for serial, version in existing.items() if serial not in listed_serials]
+        versions += sorted(unlisted, key=lambda version: (version.info.version, version.info.created), reverse=True)
         versions = [attrs.evolve(version, has_copy=version.info.serial in copies) for version in versions]
         history = PathHistory(id=id, in_storage=stored_versions, copies=copies, versions=versions)
         return await history.mark_predecessors(self.deps.state.certificates.get(id.key), self.archiver.archive)
@@ -285,12 +287,14 @@ class RevocationService:
         """Keep the deleted certificates that a key compromise includes revocable under a certificate's new ID."""
         if not renamed.uid:  # before format 28, the copies would count as the certificate's own versions
             return
+        from_former_ids = _select_from_former_ids(await self.unrevoked.list_valid_copies(old_id))
+        serials_from_former_ids = {copy.info.serial for copy in from_former_ids}
         for version in await self.find_compromised_predecessors(old_id, own_versions, RevocationReason.keyCompromise):
             if version.stored is not None and not version.info.unrevoked:
                 deleted = version.stored.certificate
                 copy = _relocate(version, renamed.id, deleted.uid or compute_deletion_id(deleted))
-                await self.unrevoked.save_copy(attrs.evolve(copy, info=replace(copy.info, version=NO_STORAGE_VERSION)))
-                if version.info.version == NO_STORAGE_VERSION:  # the copy from an earlier rename
+                await self.unrevoked.save_copy(copy)
+                if version.info.serial in serials_from_former_ids:
                     await self.unrevoked.remove_copy(old_id, version.info.serial)
 
     async def attach_other_certificates(
@@ -394,12 +398,50 @@ def report_unrevoked_import(id: CertificateId, serial: str) -> None:
 
 
 def _relocate(version: LoadedVersion, new_id: CertificateId, uid: str) -> LoadedVersion:
-    """Return a readable version with another ID and UID."""
+    """Return a readable version with another ID and UID. A version number only applies to its own storage path."""
     assert version.stored is not None
     moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name, uid=uid)
     if not new_id.name:  # an earlier version may have another domain, which would give another ID
         moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
-    return attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
+    relocated = attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
+    return relocated if version.stored.certificate.key == new_id.key else _clear_number(relocated)
+
+
+def _clear_number(version: LoadedVersion) -> LoadedVersion:
+    return attrs.evolve(version, info=replace(version.info, version=NO_STORAGE_VERSION))
+
+
+def _clear_foreign_numbers(
+    copies: Sequence[LoadedVersion], in_storage: Sequence[LoadedVersion], in_record: Sequence[LoadedVersion]
+) -> Sequence[LoadedVersion]:
+    """Return the copies, without the version numbers that don't refer to the history `in_storage`.
+
+    Earlier releases kept the number when they moved a copy to another path, and a purge restarts a path's numbering.
+    """
+    if not in_storage:
+        return copies
+    moved_serials = {version.info.serial for version in in_record if version.info.version == NO_STORAGE_VERSION}
+    least_reliable_first = (*sorted(copies, key=lambda copy: copy.info.created), *in_record, *in_storage)
+    serial_by_number = {
+        version.info.version: version.info.serial for version in least_reliable_first if version.info.serial
+    }
+    checked = []
+    for copy in copies:
+        is_foreign = (
+            copy.info.serial in moved_serials
+            or copy.info.version > in_storage[0].info.version
+            or copy.info.serial != serial_by_number[copy.info.version]
+        )
+        checked.append(_clear_number(copy) if is_foreign else copy)
+    return checked
+
+
+def _select_from_former_ids(copies: Sequence[LoadedVersion]) -> Sequence[LoadedVersion]:
+    """Return the copies under one ID whose certificate has left no numbered copy there, as a deletion would."""
+    local_uids = {
+        copy.stored.certificate.uid for copy in copies if copy.stored and copy.info.version != NO_STORAGE_VERSION
+    }
+    return [copy for copy in copies if copy.stored and copy.stored.certificate.uid not in local_uids]
 
 
 def _fill_in_from_copy(version: LoadedVersion, copy: LoadedVersion | None) -> LoadedVersion:
@@ -552,9 +594,8 @@ class UnrevokedCertificates:
         async for certificate in CooperativeIterator(certificates):
             if keys.UNREVOKED.build_key(certificate.id) not in folders:
                 continue
-            for copy in await self.list_valid_copies(certificate.id):
-                if copy.stored is None or copy.info.version != NO_STORAGE_VERSION:
-                    continue
+            for copy in _select_from_former_ids(await self.list_valid_copies(certificate.id)):
+                assert copy.stored is not None, "a copy always has its certificate"
                 deleted = copy.stored.certificate
                 if deleted.uid != certificate.uid and not await self.has_current_record(copy):
                     found.append((certificate, deleted))
