@@ -210,7 +210,7 @@ class AgentRunner:
                 return await self.event_streams.wait_for_change(
                     server_client, get_reported_host_name(), accept_redeliveries, digest, timeout_seconds
                 )
-            except ServerUnavailable:  # if all nodes have crashed, they may have lost the last report
+            except ServerUnavailable:  # servers of earlier releases can lose the last report in a crash
                 self.reporter.mark_reports_as_due()
                 raise
 

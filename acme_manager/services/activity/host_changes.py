@@ -1,4 +1,4 @@
-"""Accepts reports and removes hosts, and waits for storage where a later decision depends on the change."""
+"""Accepts reports and removes hosts, and stores each change before it is acknowledged."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _MAX_CONCURRENT_WRITES = 8
 class HostChanges:
     """Changes hosts on the leader. Methods raise the errors of storage, NotLeader and NoQuorum.
 
-    Lock-outs, deletions and key renewals depend on which tokens and certificates a host uses. A report that changes
-    these, or begins or ends a failed verification, is stored before it is acknowledged.
+    A changed report is stored before it is acknowledged: lock-outs, deletions and key renewals depend on reports, and
+    an agent repeats a report only after an hour. Each host has its own record, so deferring would save no writes.
     """
 
     reports: HostReportRegistry
     on_host_removed: Callable[[str, str], None]  # receives the owner and the host name
-    _keys_with_new_usage: set[str] = attrs.field(factory=set, init=False)  # of reports that may not be stored yet
+    _changed_keys: set[str] = attrs.field(factory=set, init=False)  # of reports that may not be stored yet
 
     async def accept_report(
         self,
@@ -37,7 +37,7 @@ class HostChanges:
         can_see: Callable[[InstalledCertificate], bool] | None = None,
         sender: str = "",
     ) -> None:
-        """Call `HostReportRegistry.accept_report`, and store the report if the host's tokens or certificates differ.
+        """Call `HostReportRegistry.accept_report`, and store the report if its content or the host's tokens differ.
 
         Raises InvalidRequest, StorageUnavailable, NotLeader, NoQuorum.
         """
@@ -48,12 +48,12 @@ class HostChanges:
         previous = self.reports.all_reports().get(key)
         self.reports.accept_report(owner, report, can_see=can_see, sender=sender)
         current = self.reports.all_reports().get(key)
-        if current is not previous and _collect_usage(current) != _collect_usage(previous):
-            self._keys_with_new_usage.add(key)
-        if key in self._keys_with_new_usage:
+        if current is not previous and _select_content(current) != _select_content(previous):
+            self._changed_keys.add(key)
+        if key in self._changed_keys:
             await self._sync_host(key)
-            if _collect_usage(self.reports.all_reports().get(key)) == _collect_usage(current):
-                self._keys_with_new_usage.discard(key)
+            if _select_content(self.reports.all_reports().get(key)) == _select_content(current):
+                self._changed_keys.discard(key)
 
     async def load_reports(self) -> dict[str, int]:
         """Wait until this leader has read all stored reports, and return their number as a worker's statistics."""
@@ -80,12 +80,8 @@ class HostChanges:
             pass  # a retry would fail too: the report works in memory, and the periodic flush raises an alert
 
 
-def _collect_usage(host: HostReport | None) -> tuple[tuple[str, ...], dict[str, tuple[bool, bool]]] | None:
-    """Return the IDs of a host's tokens, and for each certificate whether its key is kept and its probe has failed."""
+def _select_content(host: HostReport | None) -> object:
+    """Return the IDs of a host's tokens, and the part of its report whose change makes an agent send the report."""
     if host is None:
         return None
-    usage = {}
-    for installed in host.report.certificates:
-        has_failed = installed.served is not None and not installed.served.ok
-        usage[installed.build_certificate_key(host.owner)] = installed.keep_key, has_failed
-    return host.senders, usage
+    return host.senders, host.report.comparison_key

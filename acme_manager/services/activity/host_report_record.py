@@ -33,6 +33,8 @@ from acme_manager.storage import keys
 REPORT_PREFIX = "report/"  # followed by owner and host
 OFFLINE_AFTER = timedelta(days=7)  # without a report
 UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
+# A restart can move a report's time back by this much, which must not make the host unverified.
+_STORE_INTERVAL_MILLISECONDS = UNVERIFIED_AFTER / 2 // timedelta(milliseconds=1)
 _MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
 
 
@@ -198,9 +200,9 @@ def decode_host_report(key: str, value: bytes | str) -> HostReport:
 
 
 def _select_significant_part(host: HostReport) -> object:
-    """Return what is worth a write. That includes the day of the report, which begins at another time for each host."""
-    day = (host.at + crc32(host.key.encode())) // MILLISECONDS_PER_DAY
-    return day, host.senders, host.keeps_stream, host.disconnected_at, host.report.comparison_key
+    """Return what is worth a write. That includes the report's interval, whose start differs for each host."""
+    interval = (host.at + crc32(host.key.encode())) // _STORE_INTERVAL_MILLISECONDS
+    return interval, host.senders, host.keeps_stream, host.disconnected_at, host.report.comparison_key
 
 
 HOST_REPORTS = Declaration[HostReport](

@@ -69,6 +69,26 @@ async def test_failed_verification_survives_a_crash_right_after_the_report(nodes
     assert second.reports.all_reports()["alice/web1"].report.certificates == (installed,)
 
 
+@pytest.mark.parametrize(
+    "changed",
+    [
+        attrs.evolve(REPORT, certificates=(attrs.evolve(REPORT.certificates[0], fingerprint="ab" * 32, serial="1f"),)),
+        attrs.evolve(REPORT, version="2"),
+    ],
+    ids=["renewal", "agent upgrade"],
+)
+async def test_acknowledged_report_survives_a_crash(nodes: Nodes, changed: AgentHostReport) -> None:
+    first = nodes.start()
+    await first.load_reports()
+    await first.accept_report("alice", REPORT)
+    await first.accept_report("alice", changed)
+    await first.accept_report("alice", changed)
+    second = nodes.start()
+    await second.load_reports()
+    assert second.reports.all_reports()["alice/web1"].report == changed
+    assert (await nodes.storage.get(PLACE)).version == 2
+
+
 async def test_disconnect_survives_a_cluster_restart(nodes: Nodes) -> None:
     first = nodes.start()
     await first.accept_report("alice", REPORT)
@@ -81,7 +101,7 @@ async def test_disconnect_survives_a_cluster_restart(nodes: Nodes) -> None:
     assert [(host.keeps_stream, host.disconnected_at) for host in second.reports.all_reports().values()] == [(True, 7)]
 
 
-async def test_host_record_is_written_on_change_and_once_a_day(nodes: Nodes) -> None:
+async def test_host_record_is_written_on_change_and_twice_a_day(nodes: Nodes) -> None:
     records = nodes.start()
 
     async def written() -> int:
@@ -94,12 +114,12 @@ async def test_host_record_is_written_on_change_and_once_a_day(nodes: Nodes) -> 
         nodes.clock.at += timedelta(hours=2)
         records.reports.accept_report("alice", REPORT)
         await written()
-    assert await written() == 2
-    records.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))
     assert await written() == 3
+    records.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))
+    assert await written() == 4
     records = nodes.start()  # a new leader rereads all records and finds no difference
     await records.load_reports()
-    assert await written() == 3
+    assert await written() == 4
 
 
 async def test_host_with_an_unreadable_record_can_still_report(nodes: Nodes) -> None:
