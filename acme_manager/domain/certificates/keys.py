@@ -49,6 +49,9 @@ from acme_manager.util.pki_files import PkiFile, PkiObjectKind, encode_pem_block
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
 
+_MAX_VALIDATED_RSA_KEYS = 10_000
+_validated_rsa_key_digests: set[bytes] = set()
+
 PIN_PREFIX = "sha256//"  # of a public key pin
 CA_KEY_USAGE = x509.KeyUsage(
     digital_signature=False,
@@ -135,11 +138,24 @@ def key_to_pem(key: PrivateKey) -> str:
 
 
 def read_private_key(pem: str) -> PrivateKeyTypes:
-    """Read a private key without a passphrase. Raises ValueError."""
+    """Read a private key without a passphrase. Raises ValueError.
+
+    Validating an RSA key takes up to a second, and the agent reads its keys in every run. So the same text is validated
+    only once. Only its digest stays in memory.
+    """
+    digest = hashlib.sha256(pem.encode()).digest()
+    is_validated = digest in _validated_rsa_key_digests
     try:
-        return serialization.load_pem_private_key(pem.encode(), password=None)
+        key = serialization.load_pem_private_key(
+            pem.encode(), password=None, unsafe_skip_rsa_key_validation=is_validated
+        )
     except (TypeError, UnsupportedAlgorithm) as error:
         raise ValueError(str(error)) from error
+    if isinstance(key, rsa.RSAPrivateKey) and not is_validated:
+        if len(_validated_rsa_key_digests) >= _MAX_VALIDATED_RSA_KEYS:
+            _validated_rsa_key_digests.clear()
+        _validated_rsa_key_digests.add(digest)
+    return key
 
 
 def create_csr(

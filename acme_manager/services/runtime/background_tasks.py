@@ -9,7 +9,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 
 import attrs
 import msgspec
@@ -289,6 +289,7 @@ def _encode_worker_run(run: WorkerRun) -> bytes:
     return msgspec.json.encode(record | times)
 
 
+@lru_cache(maxsize=128)  # each computation of the alerts reads the runs of all workers
 def _decode_worker_run(worker: str, value: bytes) -> WorkerRun:
     record = dict(json.loads(value))
     error = str(record.get("error", ""))

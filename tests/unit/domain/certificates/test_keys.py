@@ -7,10 +7,11 @@ import hashlib
 import ipaddress
 import warnings
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -37,6 +38,7 @@ from acme_manager.domain.certificates.keys import (
     parse_csr,
     parse_key_type,
     parse_leaf_certificate,
+    read_private_key,
     requests_client_auth,
     split_chain,
     validate_csr_names,
@@ -409,3 +411,21 @@ def test_re_signed_csr_has_same_signed_content() -> None:
         != extract_csr_signed_content(_csr("b.example"))
     )
     assert extract_csr_signed_content("") == ""
+
+
+def test_rsa_key_is_validated_only_once() -> None:
+    pem = key_to_pem(rsa.generate_private_key(65537, 2048))
+    with mock.patch.object(serialization, "load_pem_private_key", wraps=load_pem_private_key) as load:
+        assert [key_to_pem(read_private_key(pem)) for _ in range(2)] == [pem, pem]
+    assert [call.kwargs["unsafe_skip_rsa_key_validation"] for call in load.call_args_list] == [False, True]
+
+
+def test_damaged_copy_of_a_validated_rsa_key_is_always_rejected() -> None:
+    numbers = read_private_key(key_to_pem(generate_private_key(KeyType.RSA2048))).private_numbers()
+    damaged = rsa.RSAPrivateNumbers(
+        numbers.p, numbers.q, numbers.d + 2, numbers.dmp1, numbers.dmq1, numbers.iqmp, numbers.public_numbers
+    )
+    pem = key_to_pem(damaged.private_key(unsafe_skip_rsa_key_validation=True))
+    for _ in range(2):
+        with pytest.raises(ValueError, match="Invalid private key"):
+            read_private_key(pem)
