@@ -64,9 +64,9 @@ _MAX_FAILED_REQUESTS = 5
 
 
 def _describe_issuer(certificate: JsonObject) -> str:
-    """Return the issuer in a certificate's ID, and the actual issuer if it differs after a move or a fallback."""
+    """Return a certificate's actual issuer, and the original issuer if the two differ after a move or a fallback."""
     issuer: str = certificate["issuer"]
-    return issuer if certificate["issued_by"] == issuer else f"{issuer} (issued by {certificate['issued_by']})"
+    return issuer if certificate["issued_by"] == issuer else f"{certificate['issued_by']} (instead of {issuer})"
 
 
 _COLUMNS: Columns = {

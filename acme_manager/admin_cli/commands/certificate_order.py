@@ -228,6 +228,7 @@ def update_certificate(
     stored = client.get("/certificate/metadata", reference.query)
     if not stored:
         raise CliError(f"the certificate {reference.label} does not exist")
+    _warn_if_not_moved(reference, stored[0], issuer, new_issuer)
     changes = _encode_settings(options) | _encode_issuer_change(stored[0], new_issuer)
     changes.update(_encode_label_changes(stored[0].get("labels", ""), options))
     changes.update(_encode_name_changes(client, reference, stored[0], options))
@@ -387,6 +388,18 @@ def _select_certificate_and_new_issuer(
     raise CertificateNotFound(
         f"{reference.label} is not from the issuer '{issuer}'", f"To move the certificate, use --new-issuer {issuer}."
     )
+
+
+def _warn_if_not_moved(
+    reference: CertificateRef, stored: JsonObject, issuer: str | None, new_issuer: str | None
+) -> None:
+    """Warn if --issuer selected a moved certificate by its original issuer, which looks like a move back."""
+    next_issuer = _get_next_issuer(stored)
+    if issuer and new_issuer is None and issuer != next_issuer:
+        print_note(
+            f"Warning: {reference.label} stays with the issuer '{next_issuer}'. With other changes, --issuer only "
+            f"selects the certificate. To move the certificate, use --new-issuer {issuer}."
+        )
 
 
 def _get_next_issuer(certificate: JsonObject) -> str:

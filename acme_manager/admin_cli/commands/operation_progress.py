@@ -8,6 +8,7 @@ from acme_manager.admin_cli.output import Colored, print_fields, print_json, pri
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_duration, format_time_with_distance
 from acme_manager.admin_cli.waiting import poll
+from acme_manager.object_ids import DEFAULT_OWNER
 
 FAILURE_COLUMNS = {"Certificate": "key", "Cause": "cause", "Error": "error"}
 
@@ -18,11 +19,12 @@ def print_operation(session: Session, operation: JsonObject) -> None:
         print_json(operation)
         return
     drill = operation.get("outcome")
+    selector = operation["selector"]
     print_fields(
         [
             ("ID", operation["id"]),
             ("Kind", operation["kind"]),
-            ("Selection", operation["selector"]),
+            ("Selection", None if selector == {"owners": [DEFAULT_OWNER]} else selector),
             ("State", operation["state"]),
             ("Done", f"{operation['done']} of {operation['total']}"),
             ("Failed", Colored(operation["failed"] or None, "red")),

@@ -80,7 +80,7 @@ def validate_labels(text: str) -> None:
     for part in text.split(","):
         if part.strip() and part.count("=") != 1:
             raise InvalidRequest(
-                f"'labels' must be like team=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
+                f"'labels' must be like app=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
             )
     duplicate = next((name for name, value in _iter_label_pairs(text) if labels[name] != value), None)
     if duplicate:

@@ -148,6 +148,8 @@ class ImpactAnalyzer:
             dependent = holder.to_dependent(effect, holder.get_earliest_expiry(now) if holder.is_manual_copy else now)
             if loses_only_names and holder.requested_name not in verdict.lost_names:
                 dependent = replace(PossibleDependent(**asdict(dependent)), effect=f"{effect} {_IF_NAME_IS_USED}")
+            elif all(flaw.kind is FlawKind.OTHER_CA for flaw in verdict.flaws):  # the peers may trust both CAs
+                dependent = PossibleDependent(**asdict(dependent))
             dependents.append(dependent)
         return dependents
 

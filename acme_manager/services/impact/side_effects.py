@@ -40,7 +40,7 @@ class SideEffectFinder:
     async def describe_key_replacement(self, certificates: Iterable[Certificate]) -> list[str]:
         """Return a warning if any of the certificates that get a new key has a pinned key."""
         pinned_ids = [
-            certificate.key
+            shorten_id(certificate.key)
             async for certificate in CooperativeIterator(certificates)
             if self.is_key_pinned(certificate)
         ]

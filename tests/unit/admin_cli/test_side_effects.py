@@ -88,3 +88,11 @@ async def test_updates_show_the_lists_that_they_replace():
         assert "tier=gold" in (await cli.run("certificate update shop/mx --label site=paris")).stderr
         await cli.run("team update blog --protect-name old.blog.example")
         assert "old.blog.example" in (await cli.run("team update blog --protect-name new.blog.example")).stderr
+
+
+async def test_output_omits_the_default_owner():
+    async with open_cli() as cli:
+        await cli.run("certificate request blog.example --name blog --owner default --issuer test --reuse-key")
+        assert "pinned key of blog " in await cli.text("certificate replace-key blog --dry-run")
+        operation = await cli.json("operation replace --owner default --yes --no-wait")
+        assert "owners=" not in await cli.text(f"operation show {operation['id']}")

@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.config.model import DnsCredentials
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from tests.fakes.dns import MemoryLookup
@@ -190,3 +191,21 @@ async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_p
                 await browser.submit(page.form("certificate-automate"))
             await site.api.settle()
         assert site.find("imported/shop.example.com").dns_challenge == "auto"
+
+
+async def test_update_warns_if_the_original_issuer_only_selects_a_moved_certificate():
+    async with open_site() as site:
+        command = f"certificate update {DOMAIN} --issuer test --key-type ec384"
+        assert "--new-issuer" not in await site.run(f"{command} --dry-run")
+        await site.run(f"certificate update {DOMAIN} --new-issuer second")
+        assert "use --new-issuer test" in await site.run(command)
+        assert "second (instead of test)" in await site.run("certificate list")
+
+
+async def test_move_to_another_ca_is_only_a_possible_outage():
+    async with open_site() as site:
+        stored = site.find()
+        installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=stored.fingerprint)
+        report = AgentHostReport(host="web1", certificates=(installed,))
+        site.api.services.activity.reports.accept_report(stored.owner, report)
+        assert "Possible outage" in await site.run(f"certificate update {DOMAIN} --new-issuer second --dry-run")

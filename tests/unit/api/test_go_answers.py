@@ -64,7 +64,7 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "Correct 'san', or generate a CSR with exactly the names in 'domain' and 'san'",
     },
     "labels that would have no effect are refused, so the next request is the first for its name": {
-        "create, bad labels": "400 'labels' must be like team=web,env=prod: 'env' is not a key=value pair",
+        "create, bad labels": "400 'labels' must be like app=web,env=prod: 'env' is not a key=value pair",
         "create, unknown field": "201 application/json",
     },
     "each filter applies, also alone": {

@@ -33,7 +33,7 @@ def test_a_label_that_prometheus_would_refuse_is_refused(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["team:web", "team=web;env=prod", "team=web env=prod", "production", "team=web,prod"])
 def test_labels_that_are_not_pairs_are_rejected(text: str) -> None:
-    with pytest.raises(InvalidRequest, match="team=web,env=prod"):
+    with pytest.raises(InvalidRequest, match="app=web,env=prod"):
         validate_labels(text)
 
 

@@ -43,6 +43,13 @@ def column_headings(page: Page) -> list[str]:
     return [head.text for head in page.root.one("thead").all("th") if head.text != "Selected"]
 
 
+async def test_moved_certificate_is_listed_with_its_new_issuer() -> None:
+    async with open_api() as api:
+        publish_certificates(api, certificate("a.example", issuer="staging", moved_to="test", issued_by="test"), *MANY)
+        admin = await administrator(api)
+        assert "staging" not in (await admin.get("certificates")).root.one("tbody").text
+
+
 async def test_rows_are_searched_filtered_and_sorted() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)
