@@ -26,7 +26,7 @@ from typing import IO, NoReturn
 
 import attrs
 
-from tests.parts.priority import COMPUTING_NICENESS, set_session_niceness
+from tests.support.priority import COMPUTING_NICENESS, set_session_niceness
 
 
 @attrs.frozen
@@ -51,7 +51,7 @@ _INTEGRATION = Group(("tests/integration",), processes=4, late_processes=1)
 _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api", "http_server"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
-_VIRTUAL = ("tests/laws", "tests/simulation")
+_VIRTUAL = ("tests/property", "tests/simulation")
 _AGENT = ("tests/unit/agent",)
 _WEB = ("tests/unit/web",)
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL, *_AGENT, *_WEB))
@@ -59,7 +59,9 @@ _SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "r
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
     *_without(*_NODE_INTERFACES),
     *_without(*(f"tests/unit/{path}" for path in ("cli", "growth", "sandbox", "plugins", "web"))),
-    *_without(*(f"tests/unit/agent/{path}" for path in ("destinations", "files", "test_accidents.py", "test_run.py"))),
+    *_without(
+        *(f"tests/unit/agent/{path}" for path in ("destinations", "files", "test_config_mistakes.py", "test_run.py"))
+    ),
     *_without(*(f"tests/unit/services/{path}" for path in ("leader", "bulk_operations", "renewal"))),
     *_without("tests/unit/domain/certificates/test_fields.py", "tests/unit/workers/test_event_loop.py"),
     "--ignore-glob=tests/unit/ring/test_*.py",
@@ -72,14 +74,14 @@ _WITHOUT_EXHAUSTIVE_TESTS = _without(
     "tests/unit/access/test_matrix.py",
     "tests/unit/access/test_paging.py",
     "tests/unit/agent/destinations/test_distribution.py",
-    "tests/unit/agent/test_accidents.py",
+    "tests/unit/agent/test_config_mistakes.py",
     "tests/unit/agent/test_damaged_folder.py",
     "tests/unit/agent/verification/test_against_openssl.py",
     "tests/unit/api/certificates/test_pasted_keys.py",
     "tests/unit/api/search/test_model.py",
     "tests/unit/api/test_addresses.py",
     "tests/unit/api/test_destructive_routes.py",
-    "tests/unit/api/test_effort.py",
+    "tests/unit/api/test_query_cost.py",
     "tests/unit/api/test_renewability.py",
     "tests/unit/domain/certificates/test_fields.py",
     "tests/unit/growth",

@@ -26,10 +26,10 @@ from acme_manager.observability.recent_warnings import recent_warnings
 from acme_manager.tls_probe.endpoint import EndpointProber
 from acme_manager.tls_probe.handshake import is_ip_address
 from tests.fakes.clock import virtual_clock
-from tests.parts.kept import kept_servers
-from tests.parts.private_network import enter_private_network
-from tests.parts.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
-from tests.parts.zygote import NO_SERVICE_CONFIGS, forked_servers
+from tests.support.fork_server import NO_SERVICE_CONFIGS, forked_servers
+from tests.support.private_network import enter_private_network
+from tests.support.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
+from tests.support.server_pool import kept_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _KILLED_PROCESS_EXIT_SECONDS = 10.0  # a killed process exits only when it gets the CPU

@@ -26,7 +26,7 @@ _SLOWEST_FIRST = (
     "tests/integration/dev/",
     "tests/integration/issuance/test_large_crl.py",
     "tests/integration/storage/test_started_by_root.py",
-    "tests/integration/test_package.py",
+    "tests/integration/installation/test_package.py",
     "tests/simulation/lifecycle/",
     "tests/simulation/test_revocation.py",
 )

@@ -109,8 +109,8 @@ def main(arguments: list[str]) -> int:
         sys.stdout.writelines(f"{package}\n" for package in _missing(selected, args.only or _CONTENDERS))
         return 0
     from tests.bench.benches import run  # noqa: PLC0415 needs what scripts/bench installs
-    from tests.bench.parts import BenchFailed  # noqa: PLC0415
-    from tests.parts.program import PartFailed  # noqa: PLC0415
+    from tests.bench.servers import BenchFailed  # noqa: PLC0415
+    from tests.support.program import PartFailed  # noqa: PLC0415
 
     try:
         run(selected, args)

@@ -23,9 +23,9 @@ from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
-from tests.parts.node import AS_ADMINISTRATOR, Node, node
-from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao, openbao
-from tests.parts.source_tree import THIS_CHECKOUT, SourceTree
+from tests.support.node import AS_ADMINISTRATOR, Node, node
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, OpenBao, openbao
+from tests.support.source_tree import THIS_CHECKOUT, SourceTree
 
 _PERIOD_MS = (400 * 24 - 2) * 3600 * 1000  # no entry expires during the run
 _INDEX_INTERVAL_SEGMENTS = 100

@@ -26,9 +26,9 @@ from tests.bench.acme_client import AcmeClient
 from tests.bench.figures import table
 from tests.bench.machine import cpu_of
 from tests.bench.ring_start import memory_of, ready
-from tests.parts.node import Node
-from tests.parts.openbao import CERTIFICATES, OpenBao
-from tests.parts.stock import Record, store
+from tests.support.node import Node
+from tests.support.servers.openbao import CERTIFICATES, OpenBao
+from tests.support.stored_certificates import Record, store
 
 _SIZES = (100, 1000, 10_000)
 _CLIENTS = 100  # clients measured at each size

@@ -26,7 +26,7 @@ from josepy.b64 import b64decode, b64encode
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
-from tests.parts.dns_server import TsigKey
+from tests.support.servers.dns_server import TsigKey
 
 POLL = 0.005  # seconds; a CA on the internet would throttle that
 

@@ -24,14 +24,14 @@ from tests.bench import machine
 from tests.bench.accounts import cost_of_accounts
 from tests.bench.acme_client import AcmeClient, Txt, certificate
 from tests.bench.figures import ratio, say, spread, table
-from tests.bench.parts import ZONE, check_certificates, check_clean, csr_text, names, signing_request
+from tests.bench.servers import ZONE, check_certificates, check_clean, csr_text, names, signing_request
 from tests.integration.site import eventually
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
-from tests.parts.node import AS_ADMINISTRATOR, Node, node
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.pebble import Pebble, pebble
-from tests.parts.program import LOOPBACK, steady_port
+from tests.support.node import AS_ADMINISTRATOR, Node, node
+from tests.support.program import LOOPBACK, steady_port
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.openbao import OpenBao, openbao
+from tests.support.servers.pebble import Pebble, pebble
 
 # ms more
 _TARGET_CPU = 10.0

@@ -20,13 +20,13 @@ import trio
 
 from tests.bench import machine
 from tests.bench.figures import ratio, say, spread, table
-from tests.bench.parts import BenchFailed
+from tests.bench.servers import BenchFailed
 from tests.integration.site import Site, open_site
-from tests.parts.agent import Agent
-from tests.parts.openbao import CERTIFICATES, ENGINE
-from tests.parts.program import Program, new_folder
-from tests.parts.source_tree import SourceTree
-from tests.parts.tls import ServerFiles, server_files
+from tests.support.agent import Agent
+from tests.support.program import Program, new_folder
+from tests.support.servers.openbao import CERTIFICATES, ENGINE
+from tests.support.source_tree import SourceTree
+from tests.support.tls import ServerFiles, server_files
 
 _LIBRARIES = "trio, httpx, cryptography.x509, attrs, cattrs, yaml, prometheus_client"
 _BARE = "the libraries alone"

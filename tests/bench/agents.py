@@ -28,15 +28,15 @@ from acme_manager.util.concurrency import map_concurrently
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.follow import bench_followers
-from tests.bench.parts import BenchFailed
-from tests.parts.agent import Agent
-from tests.parts.cluster import ZONE, Cluster, open_cluster
-from tests.parts.faults import Reply, Request
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.openbao import CERTIFICATES, ENGINE
-from tests.parts.program import Program, new_folder
-from tests.parts.source_tree import SourceTree
-from tests.parts.tended import ISSUER, TendedHost, tended_host
+from tests.bench.servers import BenchFailed
+from tests.support.agent import Agent
+from tests.support.cluster import ZONE, Cluster, open_cluster
+from tests.support.faults import Reply, Request
+from tests.support.managed_host import ISSUER, TendedHost, tended_host
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.program import Program, new_folder
+from tests.support.servers.openbao import CERTIFICATES, ENGINE
+from tests.support.source_tree import SourceTree
 
 _TARGET_SECONDS = 2.0  # seconds from storage to the installed file
 _MAX_CONCURRENT_STARTS = 4  # more starting interpreters would starve the cluster

@@ -15,12 +15,12 @@ import trio
 
 from tests.bench import machine
 from tests.bench.figures import ratio, say, spread, table
-from tests.bench.parts import CHECKOUT, ZONE, csr_text, open_parts
+from tests.bench.servers import CHECKOUT, ZONE, csr_text, open_parts
 from tests.bench.wrk import Load, load
-from tests.parts.node import Node, node
-from tests.parts.openbao import openbao
-from tests.parts.program import LOOPBACK, Program, free_port, new_folder, on_free_ports
-from tests.parts.stock import fill
+from tests.support.node import Node, node
+from tests.support.program import LOOPBACK, Program, free_port, new_folder, on_free_ports
+from tests.support.servers.openbao import openbao
+from tests.support.stored_certificates import fill
 
 _CONNECTIONS = (1, 16)
 _WARM = 1  # seconds
@@ -122,7 +122,7 @@ async def _empty(folder: Path) -> AsyncIterator[Target]:
     async def attempt() -> Target:
         address = f"{LOOPBACK}:{free_port()}"
         program = Program(
-            argv=(sys.executable, "-m", "tests.bench.empty", address),
+            argv=(sys.executable, "-m", "tests.bench.empty_handler", address),
             folder=new_folder(folder, "empty"),
             env={"PYTHONPATH": str(CHECKOUT)},
         )

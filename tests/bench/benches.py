@@ -44,8 +44,8 @@ from tests.bench.ring_start import bench_cold_start
 from tests.bench.sites import bench_sites
 from tests.bench.start import bench_start
 from tests.bench.ui import bench_ui
-from tests.parts.private_network import enter_private_network
-from tests.parts.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
+from tests.support.private_network import enter_private_network
+from tests.support.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
 
 
 def run(names: Sequence[str], given: Namespace) -> None:

@@ -37,7 +37,7 @@ from tests.bench.memory import for_each_certificate
 from tests.bench.ring_start import memory_of
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, make_catalogue_deps, make_host_registry
+from tests.unit.services.harness import MovableClock, make_catalogue_deps, make_host_registry
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 _LIFE = timedelta(days=90)

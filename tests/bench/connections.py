@@ -48,16 +48,16 @@ from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import run_in_background
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of, load
-from tests.bench.parts import BenchFailed
 from tests.bench.ring_start import memory_of, ready
+from tests.bench.servers import BenchFailed
 from tests.bench.simulated_agents import Fleet, SimulatedAgent, build_report, connect
-from tests.parts.cluster import ZONE, Cluster, open_cluster
-from tests.parts.node import Node
-from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
-from tests.parts.source_tree import SourceTree
-from tests.parts.stock import Record, Stock, record_of, store
-from tests.parts.tended import ISSUER
-from tests.parts.tls import self_signed
+from tests.support.cluster import ZONE, Cluster, open_cluster
+from tests.support.managed_host import ISSUER
+from tests.support.node import Node
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
+from tests.support.source_tree import SourceTree
+from tests.support.stored_certificates import Record, Stock, record_of, store
+from tests.support.tls import self_signed
 
 _CERTIFICATES = 50
 _OWNERS = 5

@@ -11,11 +11,11 @@ import attrs
 import trio
 
 from tests.bench.machine import Cost, measured
-from tests.bench.parts import ZONE, Parts, check_certificates, check_clean, names, run_module, run_program
-from tests.parts.node import node
-from tests.parts.openbao import openbao
-from tests.parts.program import Program
-from tests.parts.source_tree import THIS_CHECKOUT, SourceTree
+from tests.bench.servers import ZONE, Parts, check_certificates, check_clean, names, run_module, run_program
+from tests.support.node import node
+from tests.support.program import Program
+from tests.support.servers.openbao import openbao
+from tests.support.source_tree import THIS_CHECKOUT, SourceTree
 
 OURS = "acme-manager"
 BARE = "bare loop"
@@ -67,7 +67,7 @@ async def ours(folder: Path, parts: Parts, count: int, in_flight: int, source: S
     ):
         pids = {OURS: server.program.pid, "OpenBao": bao.program.pid, **_pids(parts)}
         order = {"url": server.url, "token": server.token, "issuer": "pebble", "names": domains, "pids": pids}
-        done = await run_module("tests.bench.caller", order)
+        done = await run_module("tests.bench.api_client", order)
     check_certificates(done["certificates"], domains, OURS)
     await check_clean(parts.dns, domains, OURS)
     cost = Cost(**done["cost"])
@@ -87,7 +87,7 @@ async def bare(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
         "in_flight": in_flight,
         "pids": _pids(parts),
     }
-    done = await run_module("tests.bench.bare", order)
+    done = await run_module("tests.bench.minimal_client", order)
     check_certificates(done["certificates"], domains, BARE)
     await check_clean(parts.dns, domains, BARE)
     cost = Cost(**done["cost"])

@@ -23,7 +23,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.integration.site import Site, open_site
-from tests.parts.node import AS_ADMINISTRATOR, Node
+from tests.support.node import AS_ADMINISTRATOR, Node
 
 _LOOPBACK = "127.0.0.1"
 _ENDPOINTS_PER_OWNER = 500

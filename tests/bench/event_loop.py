@@ -52,11 +52,11 @@ from tests.bench.large_requests import Holds
 from tests.bench.ui_server import certificates
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.parts.copies import filled, write
-from tests.parts.program import free_port
-from tests.parts.tls import self_signed
-from tests.unit.api.world import ADMIN
-from tests.unit.services.world import settings_with
+from tests.support.map_replicas import filled, write
+from tests.support.program import free_port
+from tests.support.tls import self_signed
+from tests.unit.api.harness import ADMIN
+from tests.unit.services.harness import settings_with
 
 _CA = IssuerConfig(name="test", ca_dir_url="https://ca.test/dir", http_challenge="kvring")
 _THRESHOLDS = 10_000, 3  # as in cli/server.py

@@ -22,12 +22,12 @@ from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.failover_steps import Recorder, Steps, steps_table
 from tests.bench.figures import say, spread, table
-from tests.bench.parts import BenchFailed
-from tests.integration.cluster.asking import written_with_one_retry
-from tests.parts.cluster import Cluster, open_cluster
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.openbao import TOKENS
-from tests.parts.stock import Record, store
+from tests.bench.servers import BenchFailed
+from tests.integration.cluster.api_requests import written_with_one_retry
+from tests.support.cluster import Cluster, open_cluster
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.servers.openbao import TOKENS
+from tests.support.stored_certificates import Record, store
 
 _LEASE = RingConfig().lease
 _REJOIN_TIMEOUT_SECONDS = 180.0  # until all three are voters again, and have loaded the tokens

@@ -13,11 +13,11 @@ import trio
 from acme_manager.storage.keys import FENCE
 from acme_manager.util.clock import SystemClock
 from tests.bench.figures import spread, table
-from tests.bench.parts import BenchFailed
-from tests.parts.cluster import Cluster
-from tests.parts.faults import Forward, Reply
-from tests.parts.node import Node
-from tests.parts.openbao import CERTIFICATES
+from tests.bench.servers import BenchFailed
+from tests.support.cluster import Cluster
+from tests.support.faults import Forward, Reply
+from tests.support.node import Node
+from tests.support.servers.openbao import CERTIFICATES
 
 _NO_LEADER = re.compile(r'^ts=(\S+) .*msg="leader changed" leader= ', re.MULTILINE)
 _LEADS = re.compile(r'^ts=(\S+) .*msg="leadership gained"', re.MULTILINE)

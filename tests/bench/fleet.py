@@ -1,7 +1,7 @@
 """`scripts/bench fleet`: measures whether the cost per certificate grows with the size of a mass replacement.
 
 The certificates are signed locally and stored before the server starts, with Pebble as their nominal CA. Pebble has no
-renewal windows (RFC 9773) for them, so tests/parts/ari.py serves these. A bulk operation starts when the windows move
+renewal windows (RFC 9773) for them, so tests/support/servers/ari.py serves these. A bulk operation starts when the windows move
 into the past, and timing ends when the last certificate is replaced.
 """
 
@@ -23,13 +23,13 @@ from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
-from tests.bench.parts import BenchFailed, Wedged, names, open_parts, still_issues
 from tests.bench.ring_start import memory_of, ready
-from tests.parts.ari import ari_front
-from tests.parts.node import AS_ADMINISTRATOR, Node, node
-from tests.parts.openbao import openbao
-from tests.parts.pebble import Pebble
-from tests.parts.stock import issued, record_of, store
+from tests.bench.servers import BenchFailed, Wedged, names, open_parts, still_issues
+from tests.support.node import AS_ADMINISTRATOR, Node, node
+from tests.support.servers.ari import ari_front
+from tests.support.servers.openbao import openbao
+from tests.support.servers.pebble import Pebble
+from tests.support.stored_certificates import issued, record_of, store
 
 _ATTEMPTS = 4
 _MAX_CONCURRENT_ORDERS = 8  # orders

@@ -38,14 +38,14 @@ from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of
-from tests.bench.parts import CHECKOUT, BenchFailed, kill
 from tests.bench.ring_start import memory_of, ready
-from tests.parts.cluster import ZONE, Cluster, open_cluster
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.openbao import TOKENS
-from tests.parts.stock import Record, Stock, record_of, store
-from tests.parts.tended import ISSUER
-from tests.parts.tls import self_signed
+from tests.bench.servers import CHECKOUT, BenchFailed, kill
+from tests.support.cluster import ZONE, Cluster, open_cluster
+from tests.support.managed_host import ISSUER
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.servers.openbao import TOKENS
+from tests.support.stored_certificates import Record, Stock, record_of, store
+from tests.support.tls import self_signed
 
 _CERTIFICATES_PER_HOST = 5  # certificates of a host
 _OWNER = "fleet"

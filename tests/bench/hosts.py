@@ -28,11 +28,11 @@ from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time
 from tests.bench.figures import say, table
 from tests.bench.large_requests import Holds
-from tests.bench.parts import BenchFailed
+from tests.bench.servers import BenchFailed
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import NOW, MovableClock
 from tests.unit.web.browser import administrator, owner
 
 SMALL_FLEET = 100

@@ -13,7 +13,7 @@ import trio
 
 from acme_manager.net.pool import HttpConnectionPool, read_response_body
 from tests.bench.figures import ratio, say, spread, table
-from tests.parts.tls import client_context, server_context
+from tests.support.tls import client_context, server_context
 
 _REQUESTS = 2000  # in each round
 _BODY = b"x" * 900  # a signed request of an order

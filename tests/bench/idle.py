@@ -15,10 +15,10 @@ import trio
 
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of, load
-from tests.bench.parts import Parts, names, open_parts
-from tests.parts.embedded import Embedded, open_embedded_cluster
-from tests.parts.program import new_folder
-from tests.parts.source_tree import SourceTree
+from tests.bench.servers import Parts, names, open_parts
+from tests.support.embedded_cluster import Embedded, open_embedded_cluster
+from tests.support.program import new_folder
+from tests.support.source_tree import SourceTree
 
 _CERTIFICATES = 5
 _SETTLE_SECONDS = 70.0  # until the work that follows a start and an order is done

@@ -13,7 +13,7 @@ from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.contenders import BARE, CERTBOT, CONTENDERS, LEGO, OURS, Contender, Run
 from tests.bench.figures import ratio, say, spread, table
-from tests.bench.parts import BenchFailed, Wedged, open_parts, still_issues
+from tests.bench.servers import BenchFailed, Wedged, open_parts, still_issues
 
 ATTEMPTS = 4
 _TARGET_PEERS = 20.0

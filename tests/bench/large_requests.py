@@ -28,10 +28,10 @@ from acme_manager.domain.limits.sizes import (
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.ui_server import seed
-from tests.unit.api.served import open_server
-from tests.unit.api.world import ADMIN, Api
+from tests.unit.api.harness import ADMIN, Api
+from tests.unit.api.socket_server import open_server
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 _THRESHOLDS = 10_000, 3  # as in cli/server.py
 _SAMPLE_INTERVAL_SECONDS = 0.05  # seconds

@@ -18,10 +18,10 @@ from acme_manager.config.flags import DEFAULT_LEADER_LEASE_SECONDS
 from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread
-from tests.parts.cluster import leader_told_by
-from tests.parts.embedded import Embedded, open_embedded_cluster
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.source_tree import SourceTree
+from tests.support.cluster import leader_told_by
+from tests.support.embedded_cluster import Embedded, open_embedded_cluster
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.source_tree import SourceTree
 
 _PROGRAMS = 10
 _SPIN = f"import os\nwhile os.getppid() == {os.getpid()}: pass"  # exits when this process exits, even if it is killed

@@ -34,7 +34,7 @@ from acme_manager.util.clock import SystemClock
 from tests.bench.event_loop import Store, nodes
 from tests.bench.figures import say
 from tests.bench.ring_start import memory_of
-from tests.parts.stock import Stock
+from tests.support.stored_certificates import Stock
 
 _DAY = timedelta(days=1)
 # certificates

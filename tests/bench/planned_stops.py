@@ -13,11 +13,11 @@ import trio
 
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
-from tests.bench.parts import BenchFailed
-from tests.parts.cluster import stop_gracefully
-from tests.parts.embedded import Embedded, open_embedded_cluster
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.source_tree import SourceTree
+from tests.bench.servers import BenchFailed
+from tests.support.cluster import stop_gracefully
+from tests.support.embedded_cluster import Embedded, open_embedded_cluster
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.source_tree import SourceTree
 
 _REJOIN_TIMEOUT_SECONDS = 180.0
 _POLL_SECONDS = 0.2

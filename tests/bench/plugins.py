@@ -28,8 +28,8 @@ from tests.bench.figures import say, table
 from tests.fakes.plugins import plugin, plugin_runner
 from tests.integration.dns.servers import environ
 from tests.integration.dns.shipped import in_front_of
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
 
 _ONE_BY_ONE = 20
 _SIDE_BY_SIDE = 50

@@ -17,8 +17,8 @@ from acme_manager.services.renewal.renewals import RenewalScheduler
 from acme_manager.services.state.state import ClusterState
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
-from tests.unit.services.renewing import open_renewing
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
+from tests.unit.services.renewal.harness import open_renewing
 
 _LIFE = timedelta(days=90)
 _QUARTER = 15 * 60.0  # seconds

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.bench import machine
 from tests.bench.figures import say, table
-from tests.bench.ring_rest import bench_rest
+from tests.bench.ring_idle import bench_rest
 from tests.bench.ring_start import bench_start
 from tests.bench.shared_map import bench_map
 from tests.simulation.membership.figures import Figures, measure

@@ -15,12 +15,12 @@ import trio
 from acme_manager.storage.keys import FENCE, INDEX_SNAPSHOT
 from tests.bench.figures import ratio, say, spread, table
 from tests.bench.machine import cpu_of
-from tests.parts.cluster import ring_flags
-from tests.parts.node import Node, new_node
-from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao, openbao
-from tests.parts.place import Place
-from tests.parts.program import EVERYWHERE, free_ports
-from tests.parts.stock import fill, has_picture
+from tests.support.cluster import ring_flags
+from tests.support.network_location import Place
+from tests.support.node import Node, new_node
+from tests.support.program import EVERYWHERE, free_ports
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, OpenBao, openbao
+from tests.support.stored_certificates import fill, has_picture
 
 _ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # unreachable on purpose: the CA is not measured
 _STARTUP_TIMEOUT_SECONDS = 1200.0

@@ -10,7 +10,7 @@ from acme_manager.ring.shared_map.entries import encode_map_message
 from acme_manager.ring.shared_map.store import ReplicatedMap
 from acme_manager.ring.shared_map.sync import summarize_map
 from tests.bench.figures import say, table
-from tests.parts.copies import assert_equal, everything, filled, sync, write
+from tests.support.map_replicas import assert_equal, everything, filled, sync, write
 
 
 def bench_map() -> None:

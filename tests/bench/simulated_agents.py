@@ -32,7 +32,7 @@ from acme_manager.domain.hosts.host_report import (
     ServedCertificateProbe,
     host_report_to_json,
 )
-from tests.bench.parts import BenchFailed
+from tests.bench.servers import BenchFailed
 
 _TIMINGS = LongPollTimings()
 _LIST_INTERVAL_SECONDS = 300.0

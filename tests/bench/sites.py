@@ -16,10 +16,10 @@ from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.leader_faults import wait_for_whole_cluster
-from tests.bench.parts import BenchFailed
-from tests.parts.embedded import Embedded, open_embedded_cluster
-from tests.parts.hosts import Network, open_hosts, why_no_hosts
-from tests.parts.node import AS_ADMINISTRATOR, Node
+from tests.bench.servers import BenchFailed
+from tests.support.embedded_cluster import Embedded, open_embedded_cluster
+from tests.support.namespace_hosts import Network, open_hosts, why_no_hosts
+from tests.support.node import AS_ADMINISTRATOR, Node
 
 _ROUND_TRIPS = (0.08, 0.2)  # seconds
 _WRITES = 20

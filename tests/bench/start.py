@@ -8,10 +8,10 @@ from pathlib import Path
 
 from tests.bench.figures import ratio, say, spread, table
 from tests.bench.machine import cpu_of
-from tests.bench.parts import Parts, open_parts
-from tests.parts.node import node
-from tests.parts.openbao import openbao
-from tests.parts.source_tree import SourceTree
+from tests.bench.servers import Parts, open_parts
+from tests.support.node import node
+from tests.support.servers.openbao import openbao
+from tests.support.source_tree import SourceTree
 
 
 async def bench_start(rounds: int, sources: Sequence[SourceTree]) -> None:

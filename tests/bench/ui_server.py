@@ -25,10 +25,10 @@ from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_t
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.activity.attempts import PREFIX
 from tests.bench.figures import say
-from tests.unit.api.served import open_server
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
+from tests.unit.api.socket_server import open_server
+from tests.unit.services.harness import NOW, with_limits
 from tests.unit.services.limits.nodes import record_issuance
-from tests.unit.services.world import NOW, with_limits
 
 _LIVES = (6, 47, 90, 90, 90, 198, 398)  # days
 _WINDOW = "20-30"

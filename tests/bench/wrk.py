@@ -9,7 +9,7 @@ import tempfile
 import attrs
 import trio
 
-from tests.bench.parts import BenchFailed
+from tests.bench.servers import BenchFailed
 
 # The token goes into the script, because every user of the machine can read process arguments.
 _SCRIPT = """

@@ -7,7 +7,7 @@ from typing import Any
 
 from playwright.sync_api import Page, expect
 
-from tests.parts.checkers import HTML_CODESNIFFER
+from tests.support.page_checkers import HTML_CODESNIFFER
 
 _SOURCE = files("axe_playwright_python").joinpath("axe.min.js").read_text()
 _RUN = """async (options) => (await axe.run(document, options)).violations.flatMap(

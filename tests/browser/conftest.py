@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, StorageState, sync_playwright
 
-from tests.browser.backstage import Backstage, backstage
+from tests.browser.browser_user import DESKTOP, Person, start_chromium
+from tests.browser.environment import Stage, open_stage
 from tests.browser.pages import SampleData, create_sample_data
-from tests.browser.person import DESKTOP, Person, start_chromium
-from tests.browser.stage import Stage, open_stage
-from tests.parts.node import API_KEY
+from tests.browser.server_thread import Backstage, backstage
+from tests.support.node import API_KEY
 
 NewPerson = Callable[..., Person]
 

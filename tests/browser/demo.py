@@ -18,14 +18,14 @@ from acme_manager import __version__
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from tests.browser.stage import Stage, open_stage
+from tests.browser.environment import Stage, open_stage
 from tests.fakes.secrets import DAY, pem, secret
 from tests.integration.site import eventually
-from tests.parts.cluster import Cluster
-from tests.parts.faults import Delay, fault_proxy
-from tests.parts.mailbox import SECRET, mailbox
-from tests.parts.node import AS_ADMINISTRATOR
-from tests.parts.pebble import pebble
+from tests.support.cluster import Cluster
+from tests.support.faults import Delay, fault_proxy
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.servers.mailbox import SECRET, mailbox
+from tests.support.servers.pebble import pebble
 
 SHOP = {"owner": "web", "issuer": "public", "domain": "www.example.test"}
 _CERTIFICATES = "/api/v1/certificate"

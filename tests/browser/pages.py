@@ -13,10 +13,10 @@ from quart import Quart
 
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from acme_manager.web.routes import UI_BLUEPRINTS
+from tests.browser.browser_user import PHONE, Person
 from tests.browser.endpoints import add_checked_endpoint, build_endpoint_id
-from tests.browser.person import PHONE, Person
-from tests.browser.stage import Stage
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.browser.environment import Stage
+from tests.support.node import AS_ADMINISTRATOR
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
 CERTIFICATES = "/api/v1/certificate"

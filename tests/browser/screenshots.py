@@ -23,12 +23,12 @@ from PIL import Image
 from playwright.sync_api import Browser, Page, ViewportSize, sync_playwright
 
 from tests.bench.figures import say
-from tests.browser.backstage import backstage
+from tests.browser.browser_user import start_chromium
 from tests.browser.demo import SHOP, open_demo, open_healthy_demo
-from tests.browser.person import start_chromium
+from tests.browser.server_thread import backstage
 from tests.browser.tour import visit_scenes
-from tests.browser.tour.scene import Scene, Visitors, show_variants
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR
+from tests.browser.tour.harness import Scene, Visitors, show_variants
+from tests.support.node import API_KEY, AS_ADMINISTRATOR
 
 _MANUAL_FOLDER = Path(__file__).parents[2] / "docs" / "images"
 _MAX_MANUAL_HEIGHT_PIXELS = 1600

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from tests.browser.backstage import Backstage
-from tests.browser.stage import Stage
-from tests.integration.cluster.asking import no_order_is_left
+from tests.browser.environment import Stage
+from tests.browser.server_thread import Backstage
+from tests.integration.cluster.api_requests import no_order_is_left
 from tests.integration.site import eventually
-from tests.parts.faults import Hold
+from tests.support.faults import Hold
 
 
 @contextmanager

@@ -12,12 +12,12 @@ from playwright.sync_api import FilePayload, Page, Route, expect
 
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
-from tests.browser.backstage import Backstage
+from tests.browser.browser_user import Person
+from tests.browser.environment import Stage
 from tests.browser.pages import CERTIFICATES, ISSUED_HEADING, NOWHERE, SHOP, SampleData
-from tests.browser.person import Person
+from tests.browser.server_thread import Backstage
 from tests.browser.slow_ca import hold_next_finalization
-from tests.browser.stage import Stage
-from tests.parts.agent import Agent
+from tests.support.agent import Agent
 
 
 def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind: Backstage[Stage]) -> None:

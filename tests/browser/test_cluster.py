@@ -5,11 +5,11 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 from tests.browser.axe import violations
-from tests.browser.backstage import Backstage
+from tests.browser.browser_user import PHONE, Person
 from tests.browser.conftest import NewPerson
-from tests.browser.person import PHONE, Person
-from tests.browser.stage import Stage
-from tests.parts.node import API_KEY
+from tests.browser.environment import Stage
+from tests.browser.server_thread import Backstage
+from tests.support.node import API_KEY
 
 
 def test_dead_node_is_shown_without_reloading(admin: Person, behind: Backstage[Stage]) -> None:

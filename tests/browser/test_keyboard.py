@@ -7,8 +7,8 @@ import re
 from playwright.sync_api import Locator, Page, expect
 
 from tests.browser.axe import violations
+from tests.browser.browser_user import Person
 from tests.browser.pages import ISSUED_HEADING, SHOP, SampleData
-from tests.browser.person import Person
 
 
 def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person, furniture: SampleData) -> None:

@@ -6,10 +6,10 @@ import re
 
 from playwright.sync_api import expect
 
+from tests.browser.browser_user import Person
 from tests.browser.conftest import NewPerson
-from tests.browser.person import Person
-from tests.browser.stage import Stage
-from tests.parts.node import API_KEY
+from tests.browser.environment import Stage
+from tests.support.node import API_KEY
 
 
 def test_api_key_logs_in_and_out(new_person: NewPerson) -> None:

@@ -16,8 +16,10 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from tests.browser.axe import check_many, violations
-from tests.browser.backstage import Backstage
+from tests.browser.browser_user import DESKTOP, PHONE, TABLET, Person
 from tests.browser.conftest import NewPerson
+from tests.browser.environment import Stage
+from tests.browser.layout_shifts import find_layout_shifts, record_layout_shifts
 from tests.browser.pages import (
     CERTIFICATES,
     SHOP,
@@ -29,11 +31,9 @@ from tests.browser.pages import (
     owner_page_urls,
     too_wide_for_phone,
 )
-from tests.browser.person import DESKTOP, PHONE, TABLET, Person
-from tests.browser.stage import Stage
-from tests.browser.steady import find_layout_shifts, record_layout_shifts
-from tests.parts.checkers import HTML_CODESNIFFER
-from tests.parts.node import API_KEY
+from tests.browser.server_thread import Backstage
+from tests.support.node import API_KEY
+from tests.support.page_checkers import HTML_CODESNIFFER
 
 # Together, these pages have nearly all components.
 RICH = (

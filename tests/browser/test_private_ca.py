@@ -7,10 +7,10 @@ from playwright.sync_api import expect
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
-from tests.browser.backstage import backstage
 from tests.browser.pages import too_wide_for_phone
-from tests.parts.mutual_tls import mutual_tls
-from tests.parts.node import API_KEY
+from tests.browser.server_thread import backstage
+from tests.support.mutual_tls import mutual_tls
+from tests.support.node import API_KEY
 
 
 def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tmp_path):

@@ -7,11 +7,11 @@ from playwright.sync_api import expect
 
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
-from tests.browser.backstage import Backstage
+from tests.browser.browser_user import Person
+from tests.browser.environment import Stage
 from tests.browser.pages import OTHER_NAMES, SHOP, SampleData
-from tests.browser.person import Person
-from tests.browser.stage import Stage
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.browser.server_thread import Backstage
+from tests.support.node import AS_ADMINISTRATOR
 
 METADATA = "/api/v1/certificate/metadata"
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from tests.browser.axe import violations
 from tests.browser.pages import list_page_paths, too_wide_for_phone
 from tests.browser.tour import visit_scenes
-from tests.browser.tour.scene import show_variants
+from tests.browser.tour.harness import show_variants
 
 SAMPLE_INTERVAL = 8  # the checks take more CPU time than everything else in the tour
 

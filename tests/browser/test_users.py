@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
-from tests.browser.tour.scene import fill, submit
-from tests.parts.node import API_KEY
+from tests.browser.tour.harness import fill, submit
+from tests.support.node import API_KEY
 
 
 def test_colleague_is_invited_and_removed(new_person) -> None:

@@ -14,7 +14,7 @@ from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeS
 from acme_manager.ports.issuance import PlacedOrder
 from tests.contracts.issuer_contract import CaUnderTest, RecordingSolver
 from tests.integration.issuance.helpers import Record, issue, make_foreign_leaf, make_request
-from tests.unit.issuance.bench import MemorySolver
+from tests.unit.issuance.harness import MemorySolver
 
 
 @attrs.define(kw_only=True)

@@ -18,8 +18,8 @@ from acme_manager.ports.storage import Storage
 from acme_manager.storage.vault import open_vault
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role
-from tests.parts.openbao import openbao
-from tests.parts.s3 import S3Server, s3
+from tests.support.servers.openbao import openbao
+from tests.support.servers.s3 import S3Server, s3
 
 Part = TypeVar("Part")
 Opener = Callable[[], AbstractAsyncContextManager[Storage]]

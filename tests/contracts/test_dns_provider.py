@@ -18,10 +18,10 @@ from acme_manager.ports.challenges import DnsProvider
 from acme_manager.util.concurrency import map_concurrently
 from tests.integration.dns.servers import environ
 from tests.integration.dns.shipped import in_front_of, shipped_source
-from tests.parts.bind import bind
-from tests.parts.knot import knot
-from tests.parts.powerdns import powerdns
-from tests.parts.program import Address
+from tests.support.program import Address
+from tests.support.servers.bind import bind
+from tests.support.servers.knot import knot
+from tests.support.servers.powerdns import powerdns
 from tests.unit.dns.fakes import MemoryProvider
 
 ZONE = "example.test"

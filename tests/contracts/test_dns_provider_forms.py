@@ -33,11 +33,11 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner
-from tests.parts.dns_mocks.base import DnsApiMock, publish_txt
-from tests.parts.dns_mocks.proxy import serve_mock
-from tests.parts.dns_mocks.registry import MOCKS
-from tests.parts.dns_server import txt_values
-from tests.parts.program import Address
+from tests.support.program import Address
+from tests.support.servers.dns_mocks.base import DnsApiMock, publish_txt
+from tests.support.servers.dns_mocks.proxy import serve_mock
+from tests.support.servers.dns_mocks.registry import MOCKS
+from tests.support.servers.dns_server import txt_values
 
 ZONE = "example.test"
 LABEL = "_acme-challenge"

@@ -15,9 +15,9 @@ from tests.contracts.issuer_contract import CaUnderTest
 from tests.fakes.ca import MemoryCa
 from tests.integration.issuance.helpers import opened
 from tests.integration.issuance.pki_site import create_engine, open_engines
-from tests.parts.openbao import openbao
-from tests.parts.pebble import pebble
-from tests.unit.issuance.bench import MemorySolver
+from tests.support.servers.openbao import openbao
+from tests.support.servers.pebble import pebble
+from tests.unit.issuance.harness import MemorySolver
 
 
 @asynccontextmanager

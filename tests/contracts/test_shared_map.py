@@ -16,7 +16,7 @@ from acme_manager.ring.shared_map.large_values import find_orphaned_part_keys
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 
 @pytest.fixture(params=["alone", "ring"])

@@ -24,9 +24,9 @@ from acme_manager.services.issuers.solvers import BuiltinHttpSolver, TlsAlpnSolv
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import config, environ
 from tests.integration.issuance.helpers import SystemClock
-from tests.parts.bind import bind
-from tests.parts.memcached import memcached
-from tests.parts.s3 import BUCKET, S3Server
+from tests.support.servers.bind import bind
+from tests.support.servers.memcached import memcached
+from tests.support.servers.s3 import BUCKET, S3Server
 
 Getter = Callable[[str], Awaitable[str | None]]
 

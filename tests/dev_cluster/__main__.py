@@ -17,9 +17,9 @@ import trio
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench.figures import say
 from tests.dev_cluster.status import describe, fetch_all_statuses
-from tests.parts.cluster import Cluster, open_cluster
-from tests.parts.node import API_KEY, Node
-from tests.parts.program import PartFailed
+from tests.support.cluster import Cluster, open_cluster
+from tests.support.node import API_KEY, Node
+from tests.support.program import PartFailed
 
 _POLL_INTERVAL_SECONDS = 0.5
 _MAX_NODES = 9

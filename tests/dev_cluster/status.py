@@ -10,7 +10,7 @@ import httpx
 import trio
 
 from tests.bench.figures import table
-from tests.parts.node import Node
+from tests.support.node import Node
 
 _REQUEST_TIMEOUT_SECONDS = 2.0
 _HEAD = ("name", "url", "pid", "state", "leader", "voter", "health", "term", "certificates")

@@ -15,13 +15,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_identifier
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
-from tests.parts.faults import FaultProxy, fault_proxy
-from tests.parts.node import Node, node
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.pebble import Pebble, pebble
-from tests.parts.program import PATIENCE, steady_port
+from tests.support.faults import FaultProxy, fault_proxy
+from tests.support.node import Node, node
+from tests.support.program import PATIENCE, steady_port
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.openbao import OpenBao, openbao
+from tests.support.servers.pebble import Pebble, pebble
 
 ZONES = {"example.test": "zonesub TXT", "auth.test": "zonesub ANY"}
 RECORDS = {

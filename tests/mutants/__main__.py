@@ -28,7 +28,7 @@ class Core:
 
 def find_property_tests(core: str) -> Sequence[str]:
     """Return the property test files that import from a package."""
-    files = sorted((ROOT / "tests/laws").glob("test_*.py"))
+    files = sorted((ROOT / "tests/property").glob("test_*.py"))
     return [str(file.relative_to(ROOT)) for file in files if f"from acme_manager.{core}" in file.read_text()]
 
 
@@ -36,7 +36,7 @@ CORES = {
     "domain": Core(["domain"], ["tests/unit/domain", *find_property_tests("domain")]),
     "client": Core(
         ["agent/diff.py", "agent/planning", "agent/state"],
-        ["tests/laws/test_client_plan.py", "tests/unit/agent"],
+        ["tests/property/test_client_plan.py", "tests/unit/agent"],
     ),
     "election": Core(["ring/election"], ["tests/unit/ring", "tests/simulation/cluster"]),
     "orders": Core(

@@ -35,10 +35,10 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import virtual_clock
 from tests.fakes.limits import Gate, LetsEncrypt
 from tests.fakes.storage import MemoryStorage
-from tests.parts.stock import issued
-from tests.unit.services.operating import open_operating
-from tests.unit.services.renewing import MovingClock
-from tests.unit.services.world import NOW
+from tests.support.stored_certificates import issued
+from tests.unit.services.bulk_operations.harness import open_operating
+from tests.unit.services.harness import NOW
+from tests.unit.services.renewal.harness import MovingClock
 
 HOUR = timedelta(hours=1)
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import Plugin
 from acme_manager.plugin_runner import PluginFailed, PluginMetrics, PluginRunner
 from tests.fakes.plugins import plugin
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 
 class PluginHarness:

@@ -1,7 +1,7 @@
 """Timeouts for a hanging disk and an unresponsive OpenBao.
 
 The first timeout to expire decides what happens. They therefore depend on each other, and on how long the cluster's
-leader continues without storage (ring/election/leases.py). tests/laws/test_slow_disk.py states the constraints.
+leader continues without storage (ring/election/leases.py). tests/property/test_slow_disk.py states the constraints.
 """
 
 from acme_manager.storage.embedded import parent_watchdog

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from playwright.sync_api import Browser
 
-from tests.browser.backstage import backstage
+from tests.browser.browser_user import Person
 from tests.browser.demo import open_demo
-from tests.browser.person import Person
+from tests.browser.server_thread import backstage
 from tests.browser.tour import busy_cluster, new_server
-from tests.browser.tour.scene import Scene, Visitors
+from tests.browser.tour.harness import Scene, Visitors
 
 
 def visit_scenes(browser: Browser, folder: Path, pattern: str = "") -> Iterator[tuple[str, Person]]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from urllib.parse import urlencode
 
-from tests.browser.backstage import Backstage
+from tests.browser.browser_user import Person
 from tests.browser.demo import SHOP
 from tests.browser.endpoints import build_endpoint_id
+from tests.browser.environment import Stage
 from tests.browser.pages import at_provider
-from tests.browser.person import Person
-from tests.browser.stage import Stage
+from tests.browser.server_thread import Backstage
+from tests.browser.tour.harness import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
 from tests.browser.tour.sample_data import SampleData, add_sample_data, add_web_team
-from tests.browser.tour.scene import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
-from tests.parts.node import API_KEY
+from tests.support.node import API_KEY
 
 _SHOP = urlencode(SHOP)
 _HOST = "owner=web&host=lb-1.example.test"

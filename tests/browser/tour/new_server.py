@@ -8,13 +8,13 @@ from pathlib import Path
 
 from playwright.sync_api import Page, Route
 
-from tests.browser.backstage import Backstage
-from tests.browser.person import PHONE
-from tests.browser.tour.scene import Scene, Visitors, click, expand, fill, submit, wait_for
+from tests.browser.browser_user import PHONE
+from tests.browser.server_thread import Backstage
+from tests.browser.tour.harness import Scene, Visitors, click, expand, fill, submit, wait_for
 from tests.integration.site import eventually
-from tests.parts.embedded import open_embedded_cluster
-from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
 
 _EMPTY_PAGES = (
     "certificates",

@@ -12,9 +12,9 @@ import yaml
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from tests.bench.acme_client import AcmeClient
 from tests.browser.endpoints import add_checked_endpoint
-from tests.browser.stage import EVERYTHING, Stage
+from tests.browser.environment import EVERYTHING, Stage
 from tests.integration.site import eventually
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.support.node import AS_ADMINISTRATOR
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
 _CERTIFICATES = "/api/v1/certificate"

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from scripts.packages.system import DebianContainer, boot_container
-from tests.parts.hosts import why_no_hosts
-from tests.parts.program import find_program
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import find_program
 
 ROOT = Path(__file__).parents[3]
 UNIT = ROOT / "config/systemd/acme-manager-client.service"

@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from tests.integration.agent.web_host import ADDRESS, WebHost
-from tests.parts.pebble import Pebble
+from tests.support.servers.pebble import Pebble
 
 CERTBOT = Path(sys.executable).with_name("certbot")
 NAME = "www.example.test"

@@ -11,8 +11,8 @@ from typing import Any
 import trio
 
 from acme_manager.plugin_runner import locate_shipped_plugin
-from tests.parts.program import PATH, new_folder
-from tests.parts.tls import authority
+from tests.support.program import PATH, new_folder
+from tests.support.tls import authority
 
 
 def build_program_input(*names: str) -> Mapping[str, Any]:

@@ -7,7 +7,7 @@ import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from tests.parts.tls import authority, server_context
+from tests.support.tls import authority, server_context
 
 SECRET_PATH = "/api/v1/namespaces/web/secrets/www-tls"
 WRITTEN_BY_AGENT = [{"manager": "acme-manager", "fieldsV1": {"f:data": {"f:tls.crt": {}}}}]

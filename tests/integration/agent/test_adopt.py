@@ -15,12 +15,12 @@ from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
 from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx
 from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
-from tests.parts.agent import agent_of
-from tests.parts.bind import bind
-from tests.parts.node import node
-from tests.parts.openbao import openbao
-from tests.parts.pebble import pebble
-from tests.parts.program import LOOPBACK, free_port
+from tests.support.agent import agent_of
+from tests.support.node import node
+from tests.support.program import LOOPBACK, free_port
+from tests.support.servers.bind import bind
+from tests.support.servers.openbao import openbao
+from tests.support.servers.pebble import pebble
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve ports 80 and 443")

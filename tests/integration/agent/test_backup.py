@@ -23,7 +23,7 @@ from acme_manager.errors import StorageDenied
 from acme_manager.storage.vault import open_vault
 from scripts.manual import blocks
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.openbao import CERTIFICATES, openbao
+from tests.support.servers.openbao import CERTIFICATES, openbao
 
 
 def policy() -> str:

@@ -11,7 +11,7 @@ from cryptography import x509
 from acme_manager.agent import hooks, inspection, run, run_records
 from acme_manager.agent.server import report
 from tests.integration.site import open_site
-from tests.parts.agent import agent_of
+from tests.support.agent import agent_of
 
 WWW, STAYS = ({"domain": f"{name}.example.test", "issuer": "pebble"} for name in ("www", "stays"))
 OTHER = {**WWW, "san": "staging.example.test"}

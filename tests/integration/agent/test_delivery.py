@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from tests.parts.nginx import nginx
-from tests.parts.program import LOOPBACK, PATIENCE, free_port
-from tests.unit.agent.world import Host, host
+from tests.support.program import LOOPBACK, PATIENCE, free_port
+from tests.support.servers.nginx import nginx
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -21,9 +21,9 @@ from acme_manager.agent.destinations.program import DestinationProgram
 from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.dns.shipped import runner
-from tests.parts.bmc import bmc
-from tests.parts.preloaded import preloaded
-from tests.parts.program import LOOPBACK, PATH, Program, free_port, new_folder
+from tests.support.preloaded_script import preloaded
+from tests.support.program import LOOPBACK, PATH, Program, free_port, new_folder
+from tests.support.servers.bmc import bmc
 
 PROGRAMS = sorted(path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir())
 SHARED = "# --- The same in every shipped program"

@@ -18,10 +18,10 @@ from acme_manager.domain.certificates.certificate import certificate_to_json
 from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.agent.kubernetes_pod import open_pod
-from tests.parts.bmc import bmc
-from tests.parts.preloaded import preloaded
-from tests.parts.program import PATH
-from tests.unit.agent.world import host
+from tests.support.preloaded_script import preloaded
+from tests.support.program import PATH
+from tests.support.servers.bmc import bmc
+from tests.unit.agent.harness import host
 
 __all__ = ["host"]
 

@@ -14,11 +14,11 @@ import trio
 
 from acme_manager.agent.run import INCOMPLETE
 from tests.integration.site import eventually, open_site
-from tests.parts.agent import agent_of
-from tests.parts.bmc import bmc
-from tests.parts.cluster import open_cluster
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
-from tests.parts.program import PATH
+from tests.support.agent import agent_of
+from tests.support.cluster import open_cluster
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.support.program import PATH
+from tests.support.servers.bmc import bmc
 from tests.unit.agent.destinations.devices import device, program_in
 
 WWW: dict[str, Any] = {"domain": "www.example.test", "issuer": "pebble", "destinations": ["fw"]}

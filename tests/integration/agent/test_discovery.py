@@ -22,12 +22,12 @@ from acme_manager.domain.certificates.keys import key_to_pem
 from tests.integration.agent.certbot_host import SERVER, certbot, reload_nginx
 from tests.integration.agent.web_host import ADDRESS, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
-from tests.parts.agent import agent_of
-from tests.parts.bind import bind
-from tests.parts.node import API_KEY, node
-from tests.parts.openbao import openbao
-from tests.parts.pebble import pebble
-from tests.parts.program import LOOPBACK, free_port
+from tests.support.agent import agent_of
+from tests.support.node import API_KEY, node
+from tests.support.program import LOOPBACK, free_port
+from tests.support.servers.bind import bind
+from tests.support.servers.openbao import openbao
+from tests.support.servers.pebble import pebble
 from tests.unit.domain.discovery.samples import KEY, make_certificate, pem
 
 NAMES = ("www.example.test", "shop.example.test", "old.example.test")

@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from tests.integration.site import eventually, open_site
-from tests.parts.agent import agent_of
-from tests.parts.node import AS_ADMINISTRATOR
-from tests.parts.tended import tended_host
+from tests.support.agent import agent_of
+from tests.support.managed_host import tended_host
+from tests.support.node import AS_ADMINISTRATOR
 
 OWNERS = ("alice", "bob", "carol")  # carol's host is switched off
 

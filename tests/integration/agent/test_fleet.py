@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.bench.agents import time_to_served
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 AGENTS = 3
 

@@ -18,8 +18,8 @@ from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.domain.certificates.certificate import CertificateId, compute_certificates_digest
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
-from tests.unit.api.served import SOON, Recorder, Server, open_server, serving
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.socket_server import SOON, Recorder, Server, open_server, serving
+from tests.unit.services.harness import ALICE, certificate_params
 
 NOBODY = "http://127.0.0.1:1/api/v1"
 

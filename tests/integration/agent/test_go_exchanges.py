@@ -22,7 +22,7 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.integration.site import csr_for
-from tests.unit.api.served import SOON, Server, open_server
+from tests.unit.api.socket_server import SOON, Server, open_server
 
 # fmt: off
 ORDER = [

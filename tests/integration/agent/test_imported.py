@@ -18,8 +18,8 @@ from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import EXPIRY, INTERMEDIATE, ROOT, sign_csr
 from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
 from tests.integration.site import case, eventually, open_site
-from tests.parts.admin_cli import run_cli
-from tests.parts.agent import agent_of
+from tests.support.admin_cli import run_cli
+from tests.support.agent import agent_of
 
 DOMAIN = "www.example.test"
 CREATE_CA = (

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.run import INCOMPLETE
 from tests.integration.agent.web_host import ADDRESS, PLAIN, SECRET, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import case, eventually, leaf, open_site
-from tests.parts.cluster import open_cluster
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.support.cluster import open_cluster
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
 
 
 async def is_plain() -> bool:

@@ -11,10 +11,10 @@ from cryptography import x509
 
 from acme_manager.agent.files.formats import key_matches_certificate
 from acme_manager.agent.run import OK
-from tests.parts.admin_cli import run_cli
-from tests.parts.agent import agent_of
-from tests.parts.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR
+from tests.support.admin_cli import run_cli
+from tests.support.agent import agent_of
+from tests.support.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls
+from tests.support.node import API_KEY, AS_ADMINISTRATOR
 
 OWN = {"issuer": SERVER_ISSUER, "domain": "own.example.test"}
 

@@ -29,8 +29,8 @@ from acme_manager.agent.files.install import (
 from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.domain.certificates.keys import KeyType, PrivateKey, generate_private_key, key_to_pem
-from tests.parts.program import PATIENCE
-from tests.parts.tracee import tracee
+from tests.support.program import PATIENCE
+from tests.support.traced_process import tracee
 from tests.unit.agent.conftest import no_services
 
 __all__ = ["no_services"]  # a search for services makes many system calls

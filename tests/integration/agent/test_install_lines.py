@@ -12,9 +12,9 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.http_server.endpoint import ServerEndpoint
 from acme_manager.web.hosts.guides import build_installation_guides
-from tests.parts.nginx import nginx
-from tests.parts.program import LOOPBACK, free_port
-from tests.parts.tls import authority, client_context
+from tests.support.program import LOOPBACK, free_port
+from tests.support.servers.nginx import nginx
+from tests.support.tls import authority, client_context
 
 NAME = "www.example.test"
 

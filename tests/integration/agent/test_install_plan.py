@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.setup.web_servers.routing import UNKNOWN_NAME, format_outcome_notes
 from tests.integration.agent.web_server import KINDS, WebServer
-from tests.parts.self_signed import write_certificate
+from tests.support.self_signed import write_certificate
 
 APEX = "example.test"
 WILDCARD = "*.example.test"

@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.setup.web_servers.change import WebServerRefused
 from tests.integration.agent.web_server import KINDS, NAME, WebServer
-from tests.parts.self_signed import write_certificate
+from tests.support.self_signed import write_certificate
 
 
 @pytest.fixture(params=KINDS)

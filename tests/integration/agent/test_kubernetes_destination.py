@@ -10,7 +10,7 @@ from base64 import b64decode, b64encode
 
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.agent.kubernetes_pod import WRITTEN_BY_AGENT, open_pod
-from tests.parts.program import PATH
+from tests.support.program import PATH
 
 MANAGED_BY = "app.kubernetes.io/managed-by"
 CERT_MANAGER = {"cert-manager.io/certificate-name": "other"}

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from acme_manager.agent.run import UNREACHABLE
-from tests.parts.program import free_port
+from tests.support.program import free_port
 
 ROOT = Path(__file__).parents[3]
 LOCK = ROOT / "config" / "agent.lock"

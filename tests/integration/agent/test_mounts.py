@@ -13,9 +13,9 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.install import roll_back_to_previous_version
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
-from tests.parts.mounts import MOUNTS
+from tests.support.mounts import MOUNTS
 from tests.unit.agent.files.helpers import install_files
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -9,9 +9,9 @@ from cryptography import x509
 
 from acme_manager.agent.run import OK
 from tests.integration.site import case, eventually, open_site
-from tests.parts.agent import agent_of
-from tests.parts.mutual_tls import CLIENT_ISSUER, mutual_tls
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.support.agent import agent_of
+from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
+from tests.support.node import AS_ADMINISTRATOR
 
 WORKER = {"issuer": CLIENT_ISSUER, "domain": "worker"}
 

@@ -10,9 +10,9 @@ import trio
 
 from acme_manager.tls_probe.handshake import fetch_served_certificate
 from acme_manager.tls_probe.target import ProbeTarget
-from tests.parts.hosts import why_no_hosts
-from tests.parts.program import LOOPBACK, PATIENCE, Program, free_port
-from tests.parts.self_signed import write_certificate
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import LOOPBACK, PATIENCE, Program, free_port
+from tests.support.self_signed import write_certificate
 
 pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="gnutls-serv listens on all addresses")
 

@@ -10,8 +10,8 @@ import trio
 from acme_manager.tls_probe.handshake import fetch_served_certificate
 from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
-from tests.parts.hosts import why_no_hosts
-from tests.parts.program import Program, find_program, free_port
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import Program, find_program, free_port
 
 ADDRESS = "127.0.0.2"  # MariaDB doesn't count the errors of 127.0.0.1
 

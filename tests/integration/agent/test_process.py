@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from tests.integration.site import eventually, open_site
-from tests.parts.agent import Agent, agent_of
-from tests.parts.program import free_port
+from tests.support.agent import Agent, agent_of
+from tests.support.program import free_port
 
 WWW: dict[str, Any] = {"domain": "www.example.test", "issuer": "pebble", "san": "api.example.test"}
 

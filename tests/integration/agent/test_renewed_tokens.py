@@ -19,11 +19,11 @@ from acme_manager.agent.files.layout import TOKENS_FILE_NAME
 from acme_manager.agent.run import INCOMPLETE
 from acme_manager.domain.times import format_go_time, parse_go_time
 from tests.integration.site import case, eventually
-from tests.parts.agent import Agent, agent_of
-from tests.parts.faults import FaultProxy, HangUp, fault_proxy
-from tests.parts.node import AS_ADMINISTRATOR, Node, node
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.program import free_port
+from tests.support.agent import Agent, agent_of
+from tests.support.faults import FaultProxy, HangUp, fault_proxy
+from tests.support.node import AS_ADMINISTRATOR, Node, node
+from tests.support.program import free_port
+from tests.support.servers.openbao import OpenBao, openbao
 
 RENEW = "POST .*/token/self/renew"
 

@@ -11,10 +11,10 @@ from cryptography import x509
 from acme_manager.agent.run import OK
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore
 from tests.integration.site import eventually
-from tests.parts.admin_cli import run_cli
-from tests.parts.agent import agent_of
-from tests.parts.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls
-from tests.parts.node import API_KEY
+from tests.support.admin_cli import run_cli
+from tests.support.agent import agent_of
+from tests.support.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls
+from tests.support.node import API_KEY
 
 LOST_CHANGES = {
     "renewed": ["certificate renew alice/renewed"],

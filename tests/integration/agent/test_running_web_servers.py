@@ -10,8 +10,8 @@ from acme_manager.agent.verification import services
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.tls_probe.leaf import LeafCertificate
-from tests.parts.program import Program, find_program, free_port
-from tests.parts.self_signed import write_certificate
+from tests.support.program import Program, find_program, free_port
+from tests.support.self_signed import write_certificate
 
 NGINX = """daemon off; pid pid; events {{}}
 http {{

@@ -20,8 +20,8 @@ import httpx
 import trio
 
 from acme_manager.config import dotenv
-from tests.parts.preloaded import preloaded
-from tests.parts.program import PATIENCE, Program, get, new_folder
+from tests.support.preloaded_script import preloaded
+from tests.support.program import PATIENCE, Program, get, new_folder
 
 ROOT = Path(__file__).parents[3]
 CLIENT = Path(sys.executable).with_name("acme-manager-client")
@@ -31,7 +31,7 @@ IMPORTS = f"""
 from acme_manager.cli import agent, setup_host
 from acme_manager.agent import run, subcommands
 from acme_manager.agent.verification import listeners, service_config
-from tests.parts.zygote import NO_SERVICE_CONFIGS
+from tests.support.fork_server import NO_SERVICE_CONFIGS
 
 service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
 read_all = listeners._read_listening_sockets

@@ -12,7 +12,7 @@ import trio
 from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes
 from acme_manager.util.clock import SystemClock
-from tests.parts.program import Program, find_program, free_port
+from tests.support.program import Program, find_program, free_port
 
 KINDS = ["nginx", "apache2", "haproxy", "caddy"]
 NAME = "shop.example.test"

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from acme_manager.config.model import Flags
 from scripts.manual import blocks
-from tests.parts.nginx import nginx
-from tests.parts.program import LOOPBACK, free_port
-from tests.parts.reverse_proxies import apache, caddy_proxy, haproxy
-from tests.parts.tls import server_files
-from tests.unit.api.served import Server, open_server
+from tests.support.program import LOOPBACK, free_port
+from tests.support.servers.nginx import nginx
+from tests.support.servers.reverse_proxies import apache, caddy_proxy, haproxy
+from tests.support.tls import server_files
+from tests.unit.api.socket_server import Server, open_server
 
 DEBIAN = {"nginx": "gzip on;\n", "apache": "AddOutputFilterByType DEFLATE text/html\n"}  # by default
 

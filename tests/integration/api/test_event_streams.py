@@ -18,9 +18,9 @@ from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.api.documented_proxies import open_documented_proxy
-from tests.parts.tls import client_context
+from tests.support.tls import client_context
 from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, store_certificate
-from tests.unit.api.served import SOON, open_server
+from tests.unit.api.socket_server import SOON, open_server
 from tests.unit.http_server.listener.raw_http import build_request_head
 
 BUFFERING = {"gzip off;": "proxy_buffering on; proxy_ignore_headers X-Accel-Buffering;"}

@@ -22,9 +22,9 @@ from acme_manager.config.model import Flags
 from acme_manager.http_server.listener.server import run_http_server
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.dns import MemoryLookup
-from tests.parts.program import PATIENCE
-from tests.unit.api.served import reject_challenge_lookup
-from tests.unit.api.world import ADMIN, open_api
+from tests.support.program import PATIENCE
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import reject_challenge_lookup
 
 _FUZZ = settings(
     deadline=None,

@@ -22,9 +22,9 @@ import trio
 from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
 from acme_manager.domain.hosts.service_snippets import SetupStep
 from tests.integration.site import eventually
-from tests.parts.mounts import may_mount
-from tests.parts.node import AS_ADMINISTRATOR
-from tests.parts.program import LOOPBACK, PATH, NotInstalled, Program, free_port
+from tests.support.mounts import may_mount
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.program import LOOPBACK, PATH, NotInstalled, Program, free_port
 
 PROGRAMS = {"certbot": "certbot", "lego 4": "lego", "uacme": "uacme", "dehydrated": "dehydrated"}
 PROGRAMS |= {"Caddy": "caddy", "Apache": "apache2", "certbot for nginx": "nginx", "certbot for HAProxy": "haproxy"}

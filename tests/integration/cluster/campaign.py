@@ -39,12 +39,12 @@ from tests.integration.cluster.clients import (
 from tests.integration.cluster.history import History, Outcome, Write, check
 from tests.integration.cluster.nemesis import FAULTS, Nemesis, plan
 from tests.integration.cluster.observers import OrderBook
-from tests.parts.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
-from tests.parts.hosts import open_hosts, why_no_hosts
-from tests.parts.node import API_KEY
-from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
-from tests.parts.program import PartFailed
-from tests.parts.source_tree import extract_commit
+from tests.support.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
+from tests.support.namespace_hosts import open_hosts, why_no_hosts
+from tests.support.node import API_KEY
+from tests.support.program import PartFailed
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
+from tests.support.source_tree import extract_commit
 
 LEAST = 30  # minimum number of successful writes for a meaningful result
 MIN_ORDERS = 6  # likewise

@@ -15,11 +15,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.http_server.requests.request import HOP_HEADER
 from tests.consistency.records import OWNER_PREFIX
-from tests.integration.cluster.asking import certificate_request, path_of
+from tests.integration.cluster.api_requests import certificate_request, path_of
 from tests.integration.cluster.history import Outcome, Write
 from tests.integration.cluster.observers import key_of, short
-from tests.parts.cluster import ZONE
-from tests.parts.node import AS_ADMINISTRATOR, Node
+from tests.support.cluster import ZONE
+from tests.support.node import AS_ADMINISTRATOR, Node
 
 OWNER = "alice"
 _WRITE_TIMEOUT_SECONDS = 20.0  # seconds for one answer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.parts.hosts import why_no_hosts
+from tests.support.namespace_hosts import why_no_hosts
 
 
 @pytest.fixture

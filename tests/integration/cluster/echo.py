@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import trio
 
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.hosts import Network
-from tests.parts.place import Place
-from tests.parts.program import PATIENCE
+from tests.support.namespace_hosts import Network
+from tests.support.network_location import Place
+from tests.support.program import PATIENCE
 
 PORT = 7
 

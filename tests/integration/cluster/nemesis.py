@@ -15,13 +15,13 @@ from tests.consistency.history import Action, Isolation, Operation
 from tests.consistency.records import ApprovalClient, TeamClient, TokenClient
 from tests.consistency.workload import Workload
 from tests.integration.cluster.clients import Reader
-from tests.parts.cluster import Cluster, stop_gracefully
-from tests.parts.faults import Hold
-from tests.parts.hosts import Network
-from tests.parts.node import Node
-from tests.parts.openbao import TOKENS
-from tests.parts.place import Place
-from tests.parts.program import PartFailed
+from tests.support.cluster import Cluster, stop_gracefully
+from tests.support.faults import Hold
+from tests.support.namespace_hosts import Network
+from tests.support.network_location import Place
+from tests.support.node import Node
+from tests.support.program import PartFailed
+from tests.support.servers.openbao import TOKENS
 
 RANDOMLY_TIMED_FAULTS = (
     "kill",

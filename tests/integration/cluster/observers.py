@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from acme_manager.domain.certificates.keys import parse_csr
 from tests.integration.cluster.history import Order
-from tests.parts.faults import FaultProxy, Reply, Request
+from tests.support.faults import FaultProxy, Reply, Request
 
 _RECORD = re.compile(r"(?:PUT|POST) /v1/secret/data/certificates/\.acme-manager/orders/")
 _CERTIFICATE = re.compile(r"(?:PUT|POST) /v1/secret/data/certificates/[^.]")

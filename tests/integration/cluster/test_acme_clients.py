@@ -24,13 +24,13 @@ from cryptography import x509
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from tests.integration.cluster.acme_recipes import LARGE, Recipes, run_client
 from tests.integration.site import case, eventually
-from tests.parts.agent import agent_of
-from tests.parts.cluster import ZONE, Cluster, open_cluster
-from tests.parts.faults import Forward, Hold, HungUp, Reply, Request
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.preloaded import preloaded
-from tests.parts.program import free_port
-from tests.unit.acme_server.world import Client, csr_for
+from tests.support.agent import agent_of
+from tests.support.cluster import ZONE, Cluster, open_cluster
+from tests.support.faults import Forward, Hold, HungUp, Reply, Request
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.preloaded_script import preloaded
+from tests.support.program import free_port
+from tests.unit.acme_server.harness import Client, csr_for
 
 CERTBOT = Path(sys.executable).with_name("certbot")
 Run = Callable[[], Awaitable[x509.Certificate]]

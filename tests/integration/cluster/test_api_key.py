@@ -15,8 +15,8 @@ import trio
 
 from acme_manager.cli import server
 from tests.integration.site import case, eventually
-from tests.parts.cluster import open_cluster
-from tests.parts.node import API_KEY, Node
+from tests.support.cluster import open_cluster
+from tests.support.node import API_KEY, Node
 
 Run = Callable[..., Awaitable[str]]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import signal
 
 from tests.integration.site import eventually
-from tests.parts.agent import agent_of
-from tests.parts.cluster import open_cluster
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.support.agent import agent_of
+from tests.support.cluster import open_cluster
+from tests.support.node import AS_ADMINISTRATOR
 
 NAME = "pay.example.test"
 

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from tests.integration.cluster.echo import PORT, count_datagrams, open_echo_servers, round_trip
-from tests.parts.hosts import Network, open_hosts
-from tests.parts.place import Place
+from tests.support.namespace_hosts import Network, open_hosts
+from tests.support.network_location import Place
 
 pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
 

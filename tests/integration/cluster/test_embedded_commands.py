@@ -10,12 +10,19 @@ import pyrage
 import pytest
 import trio
 
-from tests.integration.cluster.asking import is_noted, tokens_shown_by, until_written
+from tests.integration.cluster.api_requests import is_noted, tokens_shown_by, until_written
 from tests.integration.site import eventually
 from tests.integration.storage.markers import REFUSAL, wait_for_markers
-from tests.parts.embedded import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster, read_start_empty_flag
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.program import PATIENCE
+from tests.support.embedded_cluster import (
+    GAP,
+    CommandFailed,
+    Embedded,
+    Traffic,
+    open_embedded_cluster,
+    read_start_empty_flag,
+)
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.program import PATIENCE
 
 
 async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path) -> None:

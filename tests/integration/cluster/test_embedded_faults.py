@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.integration.cluster.asking import is_noted, tokens_shown_by, until_written
+from tests.integration.cluster.api_requests import is_noted, tokens_shown_by, until_written
 from tests.integration.site import eventually
-from tests.parts.embedded import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster
-from tests.parts.node import Node
-from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, openbao
-from tests.parts.program import PATIENCE, free_port
+from tests.support.embedded_cluster import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster
+from tests.support.node import Node
+from tests.support.program import PATIENCE, free_port
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, openbao
 
 
 async def test_writes_continue_when_active_node_fails(tmp_path: Path) -> None:

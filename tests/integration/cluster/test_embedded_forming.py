@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.integration.cluster.asking import until_written
-from tests.parts.embedded import open_embedded_cluster
+from tests.integration.cluster.api_requests import until_written
+from tests.support.embedded_cluster import open_embedded_cluster
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import trio
 
-from tests.integration.cluster.asking import tokens_shown_by, until_written
+from tests.integration.cluster.api_requests import tokens_shown_by, until_written
 from tests.integration.site import eventually
-from tests.parts.embedded import Traffic, open_embedded_cluster
+from tests.support.embedded_cluster import Traffic, open_embedded_cluster
 
 
 async def test_three_nodes_form_one_storage_and_one_is_replaced_under_writes(tmp_path: Path) -> None:

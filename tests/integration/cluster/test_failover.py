@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from acme_manager.storage.keys import IDENTITY
-from tests.integration.cluster.asking import (
+from tests.integration.cluster.api_requests import (
     SHORT_DEADLINE,
     STAMP,
     certificate_request,
@@ -28,12 +28,12 @@ from tests.integration.cluster.asking import (
     written_with_one_retry,
 )
 from tests.integration.site import case, eventually
-from tests.parts.cluster import SHORT_LEASE, Cluster, members_told_by, open_cluster, stop_gracefully
-from tests.parts.faults import Hold
-from tests.parts.node import Node
-from tests.parts.openbao import ENGINE
-from tests.parts.program import PATIENCE
-from tests.parts.stock import fill, has_picture
+from tests.support.cluster import SHORT_LEASE, Cluster, members_told_by, open_cluster, stop_gracefully
+from tests.support.faults import Hold
+from tests.support.node import Node
+from tests.support.program import PATIENCE
+from tests.support.servers.openbao import ENGINE
+from tests.support.stored_certificates import fill, has_picture
 
 VOTER_STARTUP_SECONDS = 3.0
 FINALIZE = "POST /finalize-order/"

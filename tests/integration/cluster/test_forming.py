@@ -10,12 +10,12 @@ import httpx
 import trio
 
 from acme_manager.domain.access.token import decode_bearer_token
-from tests.integration.cluster.asking import STAMP, certificate_request, path_of, tokens_shown_by
+from tests.integration.cluster.api_requests import STAMP, certificate_request, path_of, tokens_shown_by
 from tests.integration.site import case, eventually, names
-from tests.parts.cluster import Cluster, leader_told_by, members_told_by, open_cluster
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.openbao import OpenBao
-from tests.parts.program import LOOPBACK, free_port
+from tests.support.cluster import Cluster, leader_told_by, members_told_by, open_cluster
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.program import LOOPBACK, free_port
+from tests.support.servers.openbao import OpenBao
 
 METADATA, EVENTS = "/api/v1/certificate/metadata", "/api/v1/events"
 

@@ -15,10 +15,10 @@ from werkzeug.datastructures import Headers
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.integration.agent.web_host import SECRET, TLS, served_certificate, web_host
 from tests.integration.site import eventually
-from tests.parts.admin_cli import run_cli
-from tests.parts.cluster import ZONE, Cluster, open_cluster
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node, dns_environment, dotenv
-from tests.parts.program import PATIENCE
+from tests.support.admin_cli import run_cli
+from tests.support.cluster import ZONE, Cluster, open_cluster
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node, dns_environment, dotenv
+from tests.support.program import PATIENCE
 from tests.unit.web.browser import Page
 
 WILDCARD = f"*.{ZONE}"

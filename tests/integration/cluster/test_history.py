@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.cluster.history import History, Order, Outcome, Write, check
 from tests.integration.cluster.observers import OrderBook
-from tests.parts.faults import Reply, Request
+from tests.support.faults import Reply, Request
 
 DONE, REFUSED, UNKNOWN = Outcome.DONE, Outcome.REFUSED, Outcome.UNKNOWN
 

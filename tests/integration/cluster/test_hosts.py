@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from tests.integration.cluster.echo import PORT, count_datagrams, open_echo_servers, round_trip
-from tests.parts.hosts import Network, open_hosts
-from tests.parts.place import THIS_MACHINE, Place
-from tests.parts.program import PATIENCE
+from tests.support.namespace_hosts import Network, open_hosts
+from tests.support.network_location import THIS_MACHINE, Place
+from tests.support.program import PATIENCE
 
 pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import trio
 
 from tests.integration.site import case, eventually
-from tests.parts.cluster import open_cluster
-from tests.parts.faults import HangUp
-from tests.parts.mailbox import SECRET, mailbox
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.support.cluster import open_cluster
+from tests.support.faults import HangUp
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.servers.mailbox import SECRET, mailbox
 
 RETRY_TIMEOUT_SECONDS = 180
 DOWN = {"Issuer pebble is unavailable": 1, "Issuer web is unavailable": 1}

@@ -9,11 +9,17 @@ import httpx
 import pytest
 import trio
 
-from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by, until_written
+from tests.integration.cluster.api_requests import (
+    certificate_request,
+    new_token,
+    path_of,
+    tokens_shown_by,
+    until_written,
+)
 from tests.integration.site import case, eventually
-from tests.parts.cluster import Cluster, leader_told_by, open_cluster
-from tests.parts.hosts import Network, open_hosts
-from tests.parts.node import Node
+from tests.support.cluster import Cluster, leader_told_by, open_cluster
+from tests.support.namespace_hosts import Network, open_hosts
+from tests.support.node import Node
 
 pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
 HOSTS = ["n1", "n2", "n3"]

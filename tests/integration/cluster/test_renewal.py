@@ -19,13 +19,13 @@ import trio
 
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.util.concurrency import run_in_background
-from tests.integration.cluster.asking import certificate_request, metadata, no_order_is_left, path_of
+from tests.integration.cluster.api_requests import certificate_request, metadata, no_order_is_left, path_of
 from tests.integration.cluster.clients import OWNER, Reader
 from tests.integration.cluster.observers import OrderBook
 from tests.integration.site import eventually, leaf
-from tests.parts.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
-from tests.parts.faults import FaultProxy, Forward, Hold, HungUp, Reply
-from tests.parts.node import Node
+from tests.support.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
+from tests.support.faults import FaultProxy, Forward, Hold, HungUp, Reply
+from tests.support.node import Node
 
 LIFE = 24  # seconds, on a machine that has nothing else to do
 CERTIFICATES = 5

@@ -12,14 +12,14 @@ from typing import Any
 from cryptography import x509
 from cryptography.x509.oid import ExtensionOID
 
-from tests.integration.cluster.asking import metadata, path_of
+from tests.integration.cluster.api_requests import metadata, path_of
 from tests.integration.cluster.observers import payload_of, unpadded
 from tests.integration.site import eventually, leaf
-from tests.parts.acme2certifier import acme2certifier
-from tests.parts.bind import bind
-from tests.parts.cluster import ZONE, open_cluster
-from tests.parts.faults import Reply, Request, fault_proxy
-from tests.parts.node import Node
+from tests.support.cluster import ZONE, open_cluster
+from tests.support.faults import Reply, Request, fault_proxy
+from tests.support.node import Node
+from tests.support.servers.acme2certifier import acme2certifier
+from tests.support.servers.bind import bind
 
 KEY = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 DOMAIN = f"www.{ZONE}"

@@ -13,10 +13,10 @@ from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
 from acme_manager.storage.markers import FORMAT_KEY
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
-from tests.parts.kubernetes_api import SERVICE
-from tests.parts.mounts import MOUNTS
-from tests.parts.stateful_set import Pods, open_pods
-from tests.parts.zygote import completed
+from tests.support.fork_server import completed
+from tests.support.mounts import MOUNTS
+from tests.support.servers.kubernetes_api import SERVICE
+from tests.support.stateful_set import Pods, open_pods
 
 pytestmark = MOUNTS
 

@@ -8,12 +8,12 @@ from functools import partial
 from pathlib import Path
 
 from acme_manager.storage.keys import IDENTITY
-from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by
+from tests.integration.cluster.api_requests import certificate_request, new_token, path_of, tokens_shown_by
 from tests.integration.site import case, eventually
-from tests.parts.cluster import members_told_by, open_cluster, stop_gracefully
-from tests.parts.node import AS_ADMINISTRATOR, Node
-from tests.parts.openbao import TOKENS, OpenBao, openbao
-from tests.parts.program import PATIENCE
+from tests.support.cluster import members_told_by, open_cluster, stop_gracefully
+from tests.support.node import AS_ADMINISTRATOR, Node
+from tests.support.program import PATIENCE
+from tests.support.servers.openbao import TOKENS, OpenBao, openbao
 
 
 async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tmp_path: Path) -> None:

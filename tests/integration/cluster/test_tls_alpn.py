@@ -5,11 +5,11 @@ from __future__ import annotations
 from base64 import b64encode
 from pathlib import Path
 
-from tests.integration.cluster.asking import certificate_request
+from tests.integration.cluster.api_requests import certificate_request
 from tests.integration.site import csr_for, names
-from tests.parts.cluster import open_cluster
-from tests.parts.program import EVERYWHERE, free_port
-from tests.parts.tls import self_signed
+from tests.support.cluster import open_cluster
+from tests.support.program import EVERYWHERE, free_port
+from tests.support.tls import self_signed
 
 
 async def test_nodes_authenticated_by_ring_key_validate_a_name_and_an_address(tmp_path: Path) -> None:

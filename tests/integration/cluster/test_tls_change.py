@@ -18,8 +18,8 @@ import yaml
 from acme_manager.agent.server.credentials import build_pinned_tls_context
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.integration.site import eventually
-from tests.parts.cluster import Cluster, members_told_by, open_cluster
-from tests.parts.node import AS_ADMINISTRATOR, Node
+from tests.support.cluster import Cluster, members_told_by, open_cluster
+from tests.support.node import AS_ADMINISTRATOR, Node
 
 SECRET, ANOTHER = bytes(range(32)), bytes(32)
 TLS = {"secret": base64.b64encode(SECRET).decode()}

@@ -14,12 +14,12 @@ from cryptography import x509
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
-from tests.parts.agent import agent_of
-from tests.parts.embedded import open_embedded_cluster
-from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
-from tests.parts.node import AS_ADMINISTRATOR, COMMAND
-from tests.parts.program import PATIENCE, PartFailed
-from tests.parts.source_tree import extract_commit
+from tests.support.agent import agent_of
+from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
+from tests.support.node import AS_ADMINISTRATOR, COMMAND
+from tests.support.program import PATIENCE, PartFailed
+from tests.support.source_tree import extract_commit
 
 ROOT = Path(__file__).parents[3]
 FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"

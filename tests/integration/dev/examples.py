@@ -13,8 +13,8 @@ from pathlib import Path
 import trio
 
 from tests.integration.dev.server import READY, dev_server
-from tests.parts.manual import run_for_dev
-from tests.parts.program import PATIENCE
+from tests.support.manual import run_for_dev
+from tests.support.program import PATIENCE
 
 VARIABLES = ("URL", "TOKEN", "API_KEY")
 

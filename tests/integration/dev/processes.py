@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 
 def alive(pid: int) -> bool:

@@ -14,8 +14,8 @@ from pathlib import Path
 import trio
 
 from tests.integration.dev.processes import children
-from tests.parts.program import Process
-from tests.parts.zygote import current
+from tests.support.fork_server import current
+from tests.support.program import Process
 
 SERVER = Path(sys.executable).with_name("acme-manager-server")
 TIMEOUT_SECONDS = 120.0  # seconds, on a busy machine
@@ -71,7 +71,7 @@ class DevServer:
 async def dev_server(tmp: Path, *options: str, command: bool = False) -> AsyncIterator[DevServer]:
     """Start a server with temporary files in `tmp`, and with proxy and Vault variables that it must ignore.
 
-    The server is forked (tests/parts/zygote.py) unless `command` is True.
+    The server is forked (tests/support/fork_server.py) unless `command` is True.
     """
     await trio.Path(tmp).mkdir(exist_ok=True)
     astray = {"HTTP_PROXY": "http://127.0.0.1:9", "https_proxy": "http://127.0.0.1:9", "VAULT_NAMESPACE": "elsewhere"}

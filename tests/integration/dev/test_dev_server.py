@@ -18,9 +18,9 @@ from scripts.manual import pages
 from tests.integration.dev.processes import until_gone
 from tests.integration.dev.server import READY, SERVER, TIMEOUT_SECONDS, dev_server
 from tests.integration.site import case
-from tests.parts.manual import run_for_dev
-from tests.parts.program import free_port
-from tests.parts.tls import self_signed
+from tests.support.manual import run_for_dev
+from tests.support.program import free_port
+from tests.support.tls import self_signed
 
 ONE_OWNER_PAGE = "docs/getting-started/wildcard-dns-01.md"  # needs a server on which no other page has added an owner
 

@@ -8,7 +8,7 @@ import httpx
 import trio
 
 from tests.integration.dev.server import READY, dev_server
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
 
 TEAM = {"names": ["*.shop.example"], "issuers": ["dev"], "max_certificates": 5, "protected_names": ["pay.shop.example"]}
 TOKEN = {"username": "shop", "token_name": "ci", "scope": ["create", "read"], "duration": "9d", "renewable_for": "1y"}

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from acme_manager.dev.zone import run_dev_nameserver
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 KEY = dns.tsig.Key("dev", "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0", "hmac-sha256")
 NAME = "_acme-challenge.www.example.test."

@@ -20,7 +20,7 @@ from acme_manager.dev.folder import DevDataFolder, PersistedDevState, open_dev_d
 from acme_manager.dev.run import RunningOpenBao, run_dev_openbao
 from acme_manager.errors import EmbeddedStorageFailed
 from tests.integration.dev.processes import alive, children, until_gone
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
 RESOLVER = ("127.0.0.1", 5300)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
-from tests.parts.knot import knot
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.knot import knot
 
 RECORDS = {
     "example.test": (

@@ -22,8 +22,8 @@ from acme_manager.dns.responses import NO_RESPONSE_YET
 from acme_manager.dns.solver import DnsProgressObserver
 from acme_manager.domain.access.token import Token
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.dns_server import DnsServer
-from tests.parts.program import Address
+from tests.support.program import Address
+from tests.support.servers.dns_server import DnsServer
 
 CALLER = Token(id="t", token_hash="h", username="alice")
 

@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.dns.sources.shipped import ShippedPluginSource
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from tests.parts.dns_apis import cloudflare, exec_program, httpreq
-from tests.parts.dns_server import DnsServer
+from tests.support.servers.dns_apis import cloudflare, exec_program, httpreq
+from tests.support.servers.dns_server import DnsServer
 
 
 class Clock:

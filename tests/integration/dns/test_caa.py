@@ -13,9 +13,9 @@ from acme_manager.domain.orders.caa import CaaRecord, CaaRecordSet
 from acme_manager.errors import DnsFailed
 from acme_manager.services.preflight.dns import resolve_caa_sets
 from tests.integration.dns.servers import config
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
-from tests.parts.knot import knot
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.knot import knot
 
 RECORDS = {
     "example.test": (

@@ -15,8 +15,8 @@ from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest
 from scripts.manual import blocks
 from tests.integration.dns.servers import config as dns_config
 from tests.integration.dns.servers import environ
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
 
 VAULT = VaultConfig(
     url="https://vault.example",

@@ -27,11 +27,11 @@ from tests.integration.dns.servers import config
 from tests.integration.dns.servers import environ as rfc2136
 from tests.integration.dns.shipped import runner, write_program
 from tests.integration.issuance.helpers import issue, make_request, opened
-from tests.parts.bind import bind
-from tests.parts.dns_apis import acme_dns, cloudflare, httpreq
-from tests.parts.dns_server import DnsServer
-from tests.parts.pebble import pebble
-from tests.parts.powerdns import PowerDns, powerdns
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_apis import acme_dns, cloudflare, httpreq
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.pebble import pebble
+from tests.support.servers.powerdns import PowerDns, powerdns
 
 ZONES = {"example.test": "zonesub ANY", "auth.test": "zonesub TXT"}
 DELEGATED = {"example.test": ("_acme-challenge.alias CNAME there.auth.test.",)}

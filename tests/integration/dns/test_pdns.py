@@ -1,6 +1,6 @@
 """plugins/pdns against PowerDNS itself, where its API differs from its documentation."""
 
-from tests.parts.powerdns import powerdns
+from tests.support.servers.powerdns import powerdns
 from tests.unit.plugins.helpers import good
 
 NAME = "_acme-challenge.example.test."

@@ -18,7 +18,7 @@ from acme_manager.services.preflight.dns import check_challenge_setup
 from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import CALLER, config, environ
-from tests.parts.dns_server import DnsServer, TsigKey
+from tests.support.servers.dns_server import DnsServer, TsigKey
 
 
 async def run_preflight(

@@ -9,8 +9,8 @@ import trio
 from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from acme_manager.errors import DnsFailed
 from tests.integration.dns.servers import environ
-from tests.parts.dns_server import DnsServer, TsigKey
-from tests.parts.program import PATIENCE, free_port
+from tests.support.program import PATIENCE, free_port
+from tests.support.servers.dns_server import DnsServer, TsigKey
 
 NAME = "_acme-challenge.www.example.test"
 

@@ -17,7 +17,7 @@ import trio
 from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from acme_manager.errors import DnsFailed
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.dns_server import TsigKey
+from tests.support.servers.dns_server import TsigKey
 
 NAME = "_acme-challenge.www.example.test"
 KEY = TsigKey()

@@ -17,10 +17,10 @@ from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner
-from tests.parts.dns_mocks.base import publish_txt
-from tests.parts.dns_mocks.route53 import Route53Mock
-from tests.parts.dns_server import txt_values
-from tests.parts.faults import Answer, faulty_server
+from tests.support.faults import Answer, faulty_server
+from tests.support.servers.dns_mocks.base import publish_txt
+from tests.support.servers.dns_mocks.route53 import Route53Mock
+from tests.support.servers.dns_server import txt_values
 
 TOO_FAST = (
     b"<ErrorResponse><Error><Type>Sender</Type><Code>Throttling</Code><Message>Rate exceeded</Message></Error>"

@@ -24,11 +24,11 @@ from tests.integration.dns.servers import TimeoutSkippingObserver, config
 from tests.integration.dns.shipped import shipped_source, write_program
 from tests.integration.issuance.helpers import Record, issue, make_request, opened
 from tests.integration.site import case
-from tests.parts.bind import bind
-from tests.parts.dns_apis import AcmeDns, HttpReq, acme_dns, cloudflare, httpreq
-from tests.parts.dns_server import DnsServer
-from tests.parts.pebble import pebble
-from tests.parts.powerdns import PowerDns, powerdns
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_apis import AcmeDns, HttpReq, acme_dns, cloudflare, httpreq
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.pebble import pebble
+from tests.support.servers.powerdns import PowerDns, powerdns
 
 ZONES = {"example.test": "zonesub ANY", "auth.test": "zonesub TXT"}
 

@@ -29,8 +29,8 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ, reply, scripted
-from tests.parts.dns_server import DnsServer
-from tests.parts.program import PATIENCE, free_port
+from tests.support.program import PATIENCE, free_port
+from tests.support.servers.dns_server import DnsServer
 
 LAGGING = "_acme-challenge.lag.test"
 

@@ -19,7 +19,7 @@ from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.servers import TimeoutSkippingObserver, environ
 from tests.integration.dns.servers import config as dns_config
-from tests.parts.bind import bind
+from tests.support.servers.bind import bind
 
 NAME = "_acme-challenge.www.corp.test"
 WWW = Challenge(parse_identifier("www.corp.test"), "dns-01", "token", "token.thumbprint")

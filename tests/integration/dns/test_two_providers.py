@@ -27,9 +27,9 @@ from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import CALLER, TimeoutSkippingObserver, config, environ
 from tests.integration.dns.shipped import shipped_source
-from tests.parts.bind import bind
-from tests.parts.dns_server import DnsServer
-from tests.parts.powerdns import PowerDns, powerdns
+from tests.support.servers.bind import bind
+from tests.support.servers.dns_server import DnsServer
+from tests.support.servers.powerdns import PowerDns, powerdns
 
 NAME = "_acme-challenge.www.both.test"
 WWW = Challenge(parse_identifier("www.both.test"), "dns-01", "token", "token.thumbprint")

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from acme_manager.dns.query import DnsServer, NoDnsResponse, send_dns_query
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.dns.servers import reply, scripted
-from tests.parts.program import LOOPBACK, free_port
+from tests.support.program import LOOPBACK, free_port
 
 NAME = "_acme-challenge.www.example.test"
 

@@ -11,7 +11,7 @@ import attrs
 from tests.integration.health.interfaces import PROBLEM_LEVELS
 from tests.integration.health.layouts import ANY_ADDRESS, Layout
 from tests.integration.health.observer import Answer, fetch_serial
-from tests.parts.program import LOOPBACK
+from tests.support.program import LOOPBACK
 
 
 @attrs.frozen(kw_only=True)

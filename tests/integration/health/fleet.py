@@ -14,10 +14,10 @@ from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.model import parse_state_file
 from tests.integration.site import eventually
-from tests.parts.agent import Agent
-from tests.parts.place import trusting
-from tests.parts.program import PATIENCE, Program, new_folder
-from tests.parts.zygote import QUICK_PRESENCE
+from tests.support.agent import Agent
+from tests.support.fork_server import QUICK_PRESENCE
+from tests.support.network_location import trusting
+from tests.support.program import PATIENCE, Program, new_folder
 
 ISSUER = "private"
 PORTS = {"nginx": 443, "haproxy": 7001}  # the agent has to find out that the second port is worth a probe

@@ -12,9 +12,9 @@ import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.integration.health.fleet import Host
-from tests.parts.admin_cli import run_cli
-from tests.parts.mailbox import Mailbox
-from tests.parts.node import API_KEY
+from tests.support.admin_cli import run_cli
+from tests.support.node import API_KEY
+from tests.support.servers.mailbox import Mailbox
 
 PROBLEM_LEVELS = {"outage", "at_risk"}
 _LEVELS_BY_LABEL = {

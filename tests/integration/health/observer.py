@@ -9,8 +9,8 @@ from pathlib import Path
 import trio
 
 from tests.integration.health.fleet import PORTS, Host
-from tests.parts.openbao import OpenBao
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.openbao import OpenBao
 
 _HANDSHAKES_AT_SHARED_PORT = 40
 

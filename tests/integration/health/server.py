@@ -16,11 +16,11 @@ from tests.integration.health.fleet import ISSUER
 from tests.integration.health.interfaces import Interfaces
 from tests.integration.issuance.pki_site import POLICY, READ_ROLES, create_engine
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.mailbox import mailbox
-from tests.parts.node import AS_ADMINISTRATOR, Node, new_node
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.program import PATIENCE
-from tests.parts.zygote import QUICK_PRESENCE
+from tests.support.fork_server import QUICK_PRESENCE
+from tests.support.node import AS_ADMINISTRATOR, Node, new_node
+from tests.support.program import PATIENCE
+from tests.support.servers.mailbox import mailbox
+from tests.support.servers.openbao import OpenBao, openbao
 
 TIMEOUT_SECONDS = 3 * PATIENCE
 

@@ -22,8 +22,8 @@ from tests.integration.health.observer import Answer, observe
 from tests.integration.health.server import Server, open_server, retry
 from tests.integration.issuance.pki_site import OPEN_ROLE, ROOT
 from tests.integration.site import case
-from tests.parts.agent import agent_of
-from tests.parts.hosts import why_no_hosts
+from tests.support.agent import agent_of
+from tests.support.namespace_hosts import why_no_hosts
 
 pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network")
 

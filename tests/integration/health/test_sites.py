@@ -28,9 +28,9 @@ from tests.integration.health.observer import create_client
 from tests.integration.health.server import TIMEOUT_SECONDS, Server, open_server, retry
 from tests.integration.health.web_servers import Apache, Haproxy, Nginx, WebServer
 from tests.integration.site import eventually
-from tests.parts.agent import Agent, agent_of
-from tests.parts.hosts import why_no_hosts
-from tests.parts.self_signed import write_certificate
+from tests.support.agent import Agent, agent_of
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.self_signed import write_certificate
 
 pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network")
 

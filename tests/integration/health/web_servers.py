@@ -15,7 +15,7 @@ from random import Random
 
 from tests.integration.health.layouts import ANY_ADDRESS, Layout, Listener, VirtualHost
 from tests.integration.site import eventually
-from tests.parts.program import PATIENCE, Program, executes, new_folder
+from tests.support.program import PATIENCE, Program, executes, new_folder
 
 
 class WebServer(ABC):

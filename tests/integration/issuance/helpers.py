@@ -30,8 +30,8 @@ from acme_manager.ports.storage import Storage
 from acme_manager.util.clock import SystemClock
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
-from tests.parts.challtestsrv import Challtestsrv
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.challtestsrv import Challtestsrv
 
 ACCOUNT = "certificates/.acme-manager/accounts/ca"  # path in storage
 

@@ -19,9 +19,9 @@ from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.openbao import OpenBao, openbao
-from tests.unit.acme_server.world import AcmeTestServer, open_acme_test_server
-from tests.unit.api.world import Api
+from tests.support.servers.openbao import OpenBao, openbao
+from tests.unit.acme_server.harness import AcmeTestServer, open_acme_test_server
+from tests.unit.api.harness import Api
 from tests.unit.services.collections.harness import Node
 
 POLICY = """

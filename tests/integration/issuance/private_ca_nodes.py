@@ -20,9 +20,9 @@ from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.storage.vault import VaultStorage, open_vault
 from acme_manager.util.clock import SystemClock
 from tests.fakes.pki_engine import add_private_ca
-from tests.parts.mutual_tls import CLIENT_ISSUER
-from tests.unit.api.served import open_server
-from tests.unit.api.world import ADMIN, Api
+from tests.support.mutual_tls import CLIENT_ISSUER
+from tests.unit.api.harness import ADMIN, Api
+from tests.unit.api.socket_server import open_server
 
 ISSUER_URL = f"/api/v1/issuers/{CLIENT_ISSUER}"
 

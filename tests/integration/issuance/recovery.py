@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyrage import x25519
 
 from acme_manager.agent.run import OK
-from tests.parts.mutual_tls import MutualTls
+from tests.support.mutual_tls import MutualTls
 
 
 async def run_agent(site: MutualTls) -> None:

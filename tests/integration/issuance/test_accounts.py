@@ -23,8 +23,8 @@ from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.issuance import IssuanceStep
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import ACCOUNT, DnsSolver, Record, SystemClock, issue, make_request, opened
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.pebble import Pebble, pebble
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.pebble import Pebble, pebble
 
 EAB_KEY = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 _PKCS8, _OLD = serialization.PrivateFormat.PKCS8, serialization.PrivateFormat.TraditionalOpenSSL

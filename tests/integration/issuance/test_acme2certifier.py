@@ -17,8 +17,8 @@ from acme_manager.domain.certificates.keys import (
 from acme_manager.issuance.documents import MIN_ARI_POLL_SECONDS
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import DnsSolver, SystemClock, issue, make_foreign_leaf, make_request, opened
-from tests.parts.acme2certifier import acme2certifier
-from tests.parts.challtestsrv import challtestsrv
+from tests.support.servers.acme2certifier import acme2certifier
+from tests.support.servers.challtestsrv import challtestsrv
 
 EAB_KEY = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 BINDING: dict[str, Any] = {"eab": True, "kid": "kid-1", "hmac": EAB_KEY}

@@ -41,17 +41,17 @@ from scripts.manual import blocks, pages
 from tests.integration.issuance.helpers import make_request
 from tests.integration.site import case, eventually, names
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.agent import Agent, agent_of
-from tests.parts.embedded import open_embedded_cluster
-from tests.parts.manual import run_blocks, save_login
-from tests.parts.nginx import nginx
-from tests.parts.node import API_KEY
-from tests.parts.openbao import openbao
-from tests.parts.program import PATIENCE, free_ports
-from tests.parts.reverse_proxies import apache, haproxy
-from tests.parts.zygote import completed
+from tests.support.agent import Agent, agent_of
+from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.fork_server import completed
+from tests.support.manual import run_blocks, save_login
+from tests.support.node import API_KEY
+from tests.support.program import PATIENCE, free_ports
+from tests.support.servers.nginx import nginx
+from tests.support.servers.openbao import openbao
+from tests.support.servers.reverse_proxies import apache, haproxy
 from tests.unit.domain.private_ca.external_root import new_root, sign
-from tests.unit.services.world import MovableClock, open_world
+from tests.unit.services.harness import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = [

@@ -12,8 +12,8 @@ import pytest
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.errors import IssuanceFailed
 from tests.integration.issuance.helpers import HttpSolver, issue, make_foreign_leaf, make_request, opened
-from tests.parts.caddy import caddy
-from tests.parts.challtestsrv import challtestsrv
+from tests.support.servers.caddy import caddy
+from tests.support.servers.challtestsrv import challtestsrv
 
 ADDRESS = "127.0.80.1"
 

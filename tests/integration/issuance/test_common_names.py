@@ -21,7 +21,7 @@ from acme_manager.services.issuers.private_ca_roles import write_roles
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.pki_site import OPEN_ROLE, ROOT, create_engine, open_engines
 from tests.integration.site import case
-from tests.parts.openbao import openbao
+from tests.support.servers.openbao import openbao
 
 ADDRESS = "192.0.2.8"
 SANS_BY_COMMON_NAME = (

@@ -13,12 +13,12 @@ from tests.contracts import acme_failure_contract, issuer_contract
 from tests.contracts.issuer_contract import CaUnderTest
 from tests.integration.issuance.helpers import DnsSolver, HttpSolver, opened
 from tests.integration.site import case
-from tests.parts.acme2certifier import acme2certifier
-from tests.parts.caddy import caddy
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.openbao import openbao
-from tests.parts.pebble import pebble
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.acme2certifier import acme2certifier
+from tests.support.servers.caddy import caddy
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.openbao import openbao
+from tests.support.servers.pebble import pebble
 
 CASES = [
     function

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.util.clock import SystemClock
 from tests.integration.site import case, eventually
-from tests.parts.go_clock import set_clock
-from tests.parts.mutual_tls import CLIENT_ISSUER, mutual_tls
+from tests.support.go_clock import set_clock
+from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
 
 
 async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path):

@@ -14,9 +14,9 @@ import dns.update
 import trio
 
 from tests.integration.site import eventually, open_site
-from tests.parts.agent import agent_of
-from tests.parts.node import AS_ADMINISTRATOR
-from tests.parts.program import PATIENCE
+from tests.support.agent import agent_of
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.program import PATIENCE
 
 DOMAIN = "mail.auth.test"
 

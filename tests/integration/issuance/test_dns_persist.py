@@ -13,8 +13,8 @@ from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
-from tests.parts.acme2certifier import acme2certifier
-from tests.parts.challtestsrv import challtestsrv
+from tests.support.servers.acme2certifier import acme2certifier
+from tests.support.servers.challtestsrv import challtestsrv
 
 
 async def test_persistent_record_authorizes_name_and_wildcard(tmp_path: Path) -> None:

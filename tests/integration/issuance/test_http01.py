@@ -12,11 +12,11 @@ from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3
 from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.services.issuers.solvers import build_store_solver
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.memcached import memcached
-from tests.parts.nginx import nginx
-from tests.parts.pebble import pebble
-from tests.parts.s3 import BUCKET, s3
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.memcached import memcached
+from tests.support.servers.nginx import nginx
+from tests.support.servers.pebble import pebble
+from tests.support.servers.s3 import BUCKET, s3
 
 LOCATION = "location /.well-known/acme-challenge/"
 

@@ -25,8 +25,8 @@ from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
-from tests.parts.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.support.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
+from tests.support.node import AS_ADMINISTRATOR
 
 # The steps that revoke every entry take the longest, and share the machine with other tests.
 STEP_TIMEOUT_SECONDS = 3 * 3600

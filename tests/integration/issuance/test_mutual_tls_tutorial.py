@@ -11,11 +11,11 @@ from acme_manager.config.load import load_config
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from scripts.manual import Block, blocks
 from tests.integration.site import eventually
-from tests.parts.embedded import open_embedded_cluster
-from tests.parts.manual import run_blocks
-from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
-from tests.parts.program import free_port, new_folder
-from tests.parts.zygote import completed
+from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.fork_server import completed
+from tests.support.manual import run_blocks
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.support.program import free_port, new_folder
 
 PAGE = "docs/getting-started/mutual-tls.md"
 # `nginx -s reload` returns before the old worker has exited. A reader is slower than nginx, but a test is not.

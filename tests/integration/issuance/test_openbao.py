@@ -14,8 +14,8 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.crl import fetch_crl, find_revoked_serials
 from acme_manager.util.clock import SystemClock
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.openbao import openbao
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.openbao import openbao
 
 
 async def test_names_wildcards_and_both_kinds_of_key_are_issued_for_and_revoked(tmp_path: Path) -> None:

@@ -24,10 +24,10 @@ from acme_manager.issuance.documents import get_root_common_name
 from acme_manager.ports.issuance import IssuanceStep, PlacedOrder
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import DnsSolver, HttpSolver, Record, issue, make_request, opened
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.old_csr import old_csr
-from tests.parts.pebble import pebble
-from tests.parts.program import PATIENCE
+from tests.support.old_csr import old_csr
+from tests.support.program import PATIENCE
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.pebble import pebble
 
 
 @pytest.mark.parametrize("key_type", list(KeyType))

@@ -30,7 +30,7 @@ from acme_manager.util.concurrency import WakeupEvent
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine, open_pki_site
 from tests.integration.site import case, leaf, names
 from tests.integration.storage.roles import set_policy
-from tests.unit.acme_server.world import csr_for
+from tests.unit.acme_server.harness import csr_for
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.web.browser import administrator
 

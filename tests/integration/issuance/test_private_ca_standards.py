@@ -31,13 +31,13 @@ from scripts.manual import blocks
 from tests.integration.issuance.vault_commands import SET_UP, run_vault_commands
 from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.mutual_tls import SERVER_ISSUER, mutual_tls
-from tests.parts.nginx import nginx
-from tests.parts.openbao import openbao
-from tests.parts.pkilint import pkilint_errors
-from tests.parts.program import PATH, PATIENCE, find_program, free_port, new_folder
-from tests.parts.reverse_proxies import apache, haproxy
-from tests.unit.services.world import MovableClock, open_world
+from tests.support.mutual_tls import SERVER_ISSUER, mutual_tls
+from tests.support.pkilint import pkilint_errors
+from tests.support.program import PATH, PATIENCE, find_program, free_port, new_folder
+from tests.support.servers.nginx import nginx
+from tests.support.servers.openbao import openbao
+from tests.support.servers.reverse_proxies import apache, haproxy
+from tests.unit.services.harness import MovableClock, open_world
 
 PAGE = list(blocks("docs/reference/private-ca-options.md"))
 [OFFLINE_ROOT] = (block.text for block in PAGE if "openssl req" in block.text)

@@ -31,9 +31,9 @@ from tests.integration.issuance.pki_site import OPEN_ROLE
 from tests.integration.issuance.private_ca_nodes import ShiftedClock, open_ca_node
 from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.mutual_tls import CLIENT_ISSUER
-from tests.parts.openbao import openbao
-from tests.unit.api.world import ADMIN
+from tests.support.mutual_tls import CLIENT_ISSUER
+from tests.support.servers.openbao import openbao
+from tests.unit.api.harness import ADMIN
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 
 POLICY = """

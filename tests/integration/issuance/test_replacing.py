@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from tests.integration.site import Site, case, eventually, leaf, open_site
-from tests.parts.agent import agent_of
-from tests.parts.ari import ari_front
-from tests.parts.node import AS_ADMINISTRATOR
+from tests.support.agent import agent_of
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.servers.ari import ari_front
 
 PATH = "/api/v1/certificate"
 MANY = 10  # windows that a CA moves simultaneously

@@ -13,9 +13,9 @@ from acme_manager.issuance.issuer import AcmeIssuer
 from acme_manager.ports.issuance import IssuanceStep, OrderRequest, PlacedOrder
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.pebble import pebble
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.pebble import pebble
 
 
 async def _die_at(step: IssuanceStep, issuer: AcmeIssuer, request: OrderRequest, solver: DnsSolver) -> PlacedOrder:

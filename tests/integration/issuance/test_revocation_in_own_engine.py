@@ -20,11 +20,11 @@ from tests.fakes.crl_ca import CrlCa
 from tests.integration.issuance.private_ca_nodes import ISSUER_URL, CaNode, ShiftedClock, open_ca_node
 from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.faults import Answer, fault_proxy
-from tests.parts.mutual_tls import CLIENT_ISSUER, create_private_ca
-from tests.parts.openbao import OpenBao, openbao
+from tests.support.faults import Answer, fault_proxy
+from tests.support.mutual_tls import CLIENT_ISSUER, create_private_ca
+from tests.support.servers.openbao import OpenBao, openbao
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
 from tests.unit.web.browser import administrator
 
 SIGN_AND_REVOKE = """

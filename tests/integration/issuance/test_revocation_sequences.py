@@ -34,10 +34,10 @@ from acme_manager.storage.vault import open_vault
 from tests.integration.issuance.private_ca_nodes import CaNode, ShiftedClock, open_ca_node
 from tests.integration.site import eventually
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.go_clock import set_clock
-from tests.parts.mutual_tls import CLIENT_ISSUER
-from tests.parts.openbao import OpenBao, openbao
-from tests.unit.agent.world import Host
+from tests.support.go_clock import set_clock
+from tests.support.mutual_tls import CLIENT_ISSUER
+from tests.support.servers.openbao import OpenBao, openbao
+from tests.unit.agent.harness import Host
 
 BUILT_IN_POLICY = """
 path "sys/mounts/pki" { capabilities = ["create", "update"] }

@@ -15,9 +15,9 @@ from scripts.manual import blocks
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
 from tests.integration.site import case, csr_for, eventually
 from tests.integration.storage.roles import set_policy
-from tests.parts.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
-from tests.parts.node import AS_ADMINISTRATOR
-from tests.parts.program import PATIENCE
+from tests.support.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.program import PATIENCE
 
 PAGE = [*blocks("docs/certificates/revocation.md"), *blocks("docs/reference/revocation-behavior.md")]
 [ADD_TO_CRL] = (block.text for block in blocks("docs/reference/private-ca-options.md") if block.language == "hcl")

@@ -12,9 +12,9 @@ import trio
 from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.errors import IssuerUnavailable
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
-from tests.parts.challtestsrv import challtestsrv
-from tests.parts.faults import Forward, Reply, fault_proxy
-from tests.parts.pebble import pebble
+from tests.support.faults import Forward, Reply, fault_proxy
+from tests.support.servers.challtestsrv import challtestsrv
+from tests.support.servers.pebble import pebble
 
 
 @attrs.define

@@ -12,7 +12,7 @@ import trio
 
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
 from tests.integration.issuance.helpers import opened
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 Talk = Callable[[trio.SocketStream], Awaitable[None]]
 

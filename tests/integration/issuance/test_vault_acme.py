@@ -12,7 +12,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import AccountRefused, IssuerUnavailable
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import SystemClock, opened
-from tests.parts.openbao import openbao
+from tests.support.servers.openbao import openbao
 
 
 async def test_each_directory_of_a_mount_gets_its_own_account(tmp_path: Path) -> None:

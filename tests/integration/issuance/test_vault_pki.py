@@ -24,10 +24,10 @@ from acme_manager.util.clock import SystemClock
 from tests.integration.cluster.acme_recipes import run_client
 from tests.integration.issuance.vault_commands import PAGE, SET_UP, run_vault_commands
 from tests.integration.site import case, eventually, leaf, names
-from tests.parts.node import Node, node
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.program import free_port
-from tests.parts.zygote import completed
+from tests.support.fork_server import completed
+from tests.support.node import Node, node
+from tests.support.program import free_port
+from tests.support.servers.openbao import OpenBao, openbao
 from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
 
 ANOTHER_ROOT = next(block.text for block in PAGE if "root/rotate" in block.text)

@@ -10,8 +10,8 @@ from pathlib import Path
 import trio
 
 from scripts.manual import blocks
-from tests.parts.openbao import OpenBao, product
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.openbao import OpenBao, product
 
 PAGE = list(blocks("docs/reference/private-ca-options.md"))
 SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)

@@ -17,9 +17,9 @@ from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
 from acme_manager.oidc.provider import OidcClient
 from acme_manager.util.clock import SystemClock
-from tests.parts.oidc import oidc_provider
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.oidc import oidc_provider
+from tests.support.servers.openbao import OpenBao, openbao
 
 REDIRECT_URI = "https://acme.example/ui/login-callback"
 

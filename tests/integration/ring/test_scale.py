@@ -10,11 +10,11 @@ from typing import Any
 import attrs
 
 from tests.integration.site import eventually
-from tests.parts.cluster import open_cluster, stop_gracefully
-from tests.parts.faults import Hold, fault_proxy
-from tests.parts.node import Node, node
-from tests.parts.openbao import openbao
-from tests.parts.stock import OWNERS, Stock, fill
+from tests.support.cluster import open_cluster, stop_gracefully
+from tests.support.faults import Hold, fault_proxy
+from tests.support.node import Node, node
+from tests.support.servers.openbao import openbao
+from tests.support.stored_certificates import OWNERS, Stock, fill
 
 _COUNT = 200
 _OWNER = 7

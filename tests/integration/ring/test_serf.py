@@ -24,8 +24,8 @@ from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.ring.types import Address
 from tests.fakes.fences import MemoryFence
-from tests.parts.program import LOOPBACK, PATIENCE
-from tests.parts.serf import Serf, serf
+from tests.support.program import LOOPBACK, PATIENCE
+from tests.support.servers.serf import Serf, serf
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 KEYS = pytest.mark.parametrize("key", ["", KEY], ids=["plain", "encrypted"])

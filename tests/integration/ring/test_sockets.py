@@ -20,7 +20,7 @@ from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from tests.fakes.fences import MemoryFence
-from tests.parts.program import EVERYWHERE, PATIENCE, free_port
+from tests.support.program import EVERYWHERE, PATIENCE, free_port
 
 # The three nodes share one process, which a busy machine can delay for longer than the default lease.
 _LEASE_SECONDS = 9.0

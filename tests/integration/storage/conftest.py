@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
 from tests.integration.storage.roles import make_role
-from tests.parts.openbao import OpenBao, openbao
+from tests.support.servers.openbao import OpenBao, openbao
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry
 
 from acme_manager.storage.vault import VaultStorage
-from tests.parts.openbao import OpenBao
+from tests.support.servers.openbao import OpenBao
 
 KEY = "certificates/o/le/example.com"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from acme_manager.config.model import VaultConfig
-from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 
 SHIPPED_POLICY = Path(__file__).parents[3] / "config" / "vault-policy.hcl"
 

@@ -22,9 +22,9 @@ from tests.contracts.conftest import folder, held
 from tests.contracts.storage_contract import *  # noqa: F403 the contract also holds through a standby
 from tests.integration.site import eventually
 from tests.integration.storage.roles import make_role
-from tests.parts.faults import balancer
-from tests.parts.openbao import CERTIFICATES, OpenBao, call, product
-from tests.parts.openbao_cluster import OpenBaoCluster, openbao_cluster
+from tests.support.faults import balancer
+from tests.support.servers.openbao import CERTIFICATES, OpenBao, call, product
+from tests.support.servers.openbao_cluster import OpenBaoCluster, openbao_cluster
 
 __all__ = ["folder"]
 del test_ambiguous_paths_are_rejected  # noqa: F821 no server is asked

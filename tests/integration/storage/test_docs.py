@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import VaultConfig
 from acme_manager.storage.vault import open_vault
 from scripts.manual import ROOT, blocks
-from tests.parts.openbao import OpenBao, product
+from tests.support.servers.openbao import OpenBao, product
 
 
 async def test_the_set_up_that_is_documented_works(

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.load import load_config
 from acme_manager.storage.vault import open_vault
 from tests.integration.site import case
-from tests.parts.embedded import CommandFailed, open_embedded_cluster
+from tests.support.embedded_cluster import CommandFailed, open_embedded_cluster
 from tests.unit.cli.storage_commands import DESTRUCTIVE_COMMANDS
 
 

@@ -41,7 +41,7 @@ from acme_manager.storage.transport import VaultTransport
 from acme_manager.storage.vault import VaultStorage
 from tests.integration.site import eventually
 from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage
-from tests.parts.program import free_port
+from tests.support.program import free_port
 
 EARLIER = Path(__file__).parents[2] / "data" / "embedded-storage-10.zip"
 

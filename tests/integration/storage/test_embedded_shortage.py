@@ -18,12 +18,12 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.services.runtime.storage import run_embedded_storage
-from tests.integration.cluster.asking import until_written
+from tests.integration.cluster.api_requests import until_written
 from tests.integration.site import eventually
 from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage
-from tests.parts.embedded import open_embedded_cluster
-from tests.parts.mounts import MOUNTS
-from tests.parts.program import free_port
+from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.mounts import MOUNTS
+from tests.support.program import free_port
 
 SECRET = StorageSecret(bytes(range(32)))
 MOUNT = 'mount --make-rprivate / && mount -t tmpfs -o size=200m,mode=700 small "$0" && echo ready && read end'

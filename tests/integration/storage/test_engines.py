@@ -14,7 +14,7 @@ from acme_manager.storage.vault import open_vault
 from acme_manager.util.concurrency import map_concurrently
 from tests.integration.site import case, eventually
 from tests.integration.storage.roles import SHIPPED_POLICY, make_role, set_policy
-from tests.parts.openbao import OpenBao, product
+from tests.support.servers.openbao import OpenBao, product
 
 KEY = "certificates/o/le/example.com"
 

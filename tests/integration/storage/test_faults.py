@@ -19,8 +19,8 @@ from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import relay_to
-from tests.parts.openbao import OpenBao, product
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.openbao import OpenBao, product
 
 KEY = "certificates/o/le/example.com"
 BRIEF = 0.5  # seconds that a transport waits where nothing answers; a busy server may also take longer

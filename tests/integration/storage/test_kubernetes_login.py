@@ -15,8 +15,14 @@ from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import StorageLoginRefused
 from acme_manager.storage.vault import open_vault
 from tests.integration.storage.roles import SHIPPED_POLICY, set_policy
-from tests.parts.kubernetes_api import NAMESPACE, SERVICE_ACCOUNT, SERVICE_ACCOUNT_UID, KubernetesApi, kubernetes_api
-from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
+from tests.support.servers.kubernetes_api import (
+    NAMESPACE,
+    SERVICE_ACCOUNT,
+    SERVICE_ACCOUNT_UID,
+    KubernetesApi,
+    kubernetes_api,
+)
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 
 KEY = "certificates/o/le/example.com"
 

@@ -21,8 +21,8 @@ from acme_manager.storage.vault import open_vault
 from acme_manager.util.concurrency import map_concurrently
 from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
 from tests.integration.storage.roles import make_role
-from tests.parts.openbao import OpenBao
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
+from tests.support.servers.openbao import OpenBao
 
 DUE = 0.7 * 3600  # seconds after a login for an hour, when its token is to be renewed
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.integration.site import case, eventually
 from tests.integration.storage.markers import REFUSAL, wait_for_markers
-from tests.parts.embedded import CommandFailed, open_embedded_cluster, read_start_empty_flag
-from tests.parts.node import AS_ADMINISTRATOR, new_node
-from tests.parts.openbao import ENGINE, openbao
+from tests.support.embedded_cluster import CommandFailed, open_embedded_cluster, read_start_empty_flag
+from tests.support.node import AS_ADMINISTRATOR, new_node
+from tests.support.servers.openbao import ENGINE, openbao
 
 ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 

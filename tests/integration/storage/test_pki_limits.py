@@ -12,7 +12,7 @@ from acme_manager.services.private_ca.additions import merge_crl_additions
 from acme_manager.storage.vault import open_vault
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.openbao import openbao
+from tests.support.servers.openbao import openbao
 
 
 async def test_serial_number_is_added_to_a_crl_of_more_than_one_mebibyte(tmp_path):

@@ -13,7 +13,7 @@ from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.storage.vault import open_vault
 from tests.data.go_guide import GUIDE_POLICY
 from tests.integration.storage.roles import make_role, set_policy
-from tests.parts.openbao import OpenBao
+from tests.support.servers.openbao import OpenBao
 
 KEY = "certificates/o/le/example.com"
 

@@ -11,7 +11,7 @@ from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
-from tests.parts.openbao import OpenBao
+from tests.support.servers.openbao import OpenBao
 
 
 async def change(storage: VaultStorage, old: VaultConfig, new: VaultConfig, *, go: bool = True) -> None:

@@ -17,7 +17,7 @@ from acme_manager.errors import AcmeManagerError
 from acme_manager.storage.vault import open_vault
 from tests.integration.storage.roles import set_policy
 from tests.integration.storage.wire import relay_to
-from tests.parts.openbao import OpenBao
+from tests.support.servers.openbao import OpenBao
 
 KEY = "certificates/o/le/example.com"
 PLANTED = "planted-private-key"

@@ -37,9 +37,9 @@ from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, count_json_strings, open_vault
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
-from tests.parts.openbao import OpenBao
+from tests.support.servers.openbao import OpenBao
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, MovableClock, World, certificate_params, open_world, token_params
 
 
 @asynccontextmanager

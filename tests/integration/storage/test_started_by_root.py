@@ -19,7 +19,7 @@ import trio
 import yaml
 
 from tests.integration.site import eventually
-from tests.parts.program import PATH, Program, free_ports, get
+from tests.support.program import PATH, Program, free_ports, get
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 

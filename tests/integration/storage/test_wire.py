@@ -22,7 +22,7 @@ from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import Reply, fake_vault
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 KEY = "certificates/o/le/*.example.com"
 SECRET_REPLY = Reply(200, {"data": {"data": {"n": 1}, "metadata": {"version": 4}}})

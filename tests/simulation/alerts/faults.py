@@ -11,6 +11,7 @@ import attrs
 import trio
 
 from acme_manager import errors
+from tests.simulation.alerts.external_systems import DNS_ZONES
 from tests.simulation.alerts.installation import (
     DNS_CREDENTIALS,
     DNS_ISSUER,
@@ -19,7 +20,6 @@ from tests.simulation.alerts.installation import (
     UNTIL_RENEWAL,
     Installation,
 )
-from tests.simulation.alerts.outside import DNS_ZONES
 from tests.simulation.full_stack.cluster import ISSUER
 from tests.unit.web.browser import Element, Form
 

@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from tests.simulation.cluster.harness import Broken
 from tests.simulation.cluster.leases import describe_lease
 from tests.simulation.cluster.run import Result, simulate
-from tests.simulation.cluster.world import Broken
 
 _PROGRESS_EVERY_SEEDS = 100
 

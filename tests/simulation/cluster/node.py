@@ -31,9 +31,9 @@ from acme_manager.ring.shared_map.sync import SyncReply as Reply
 from acme_manager.ring.shared_map.sync import SyncRequest as Request
 from acme_manager.ring.types import MemberStatus
 from acme_manager.services.orders.issuing import MAX_CONFIRMATION_AGE_SECONDS
-from tests.simulation.cluster.copies import Copy
-from tests.simulation.cluster.outside import FENCE, CertificateAuthority, Journal, Record, Storage
-from tests.simulation.cluster.world import Broken, Network, World
+from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Journal, Record, Storage
+from tests.simulation.cluster.harness import Broken, Network, World
+from tests.simulation.cluster.map_replica import Copy
 
 CONFIG = LeaseConfig(forget_after=20.0)
 # Releases before storage format 30, which know no lease setting.

@@ -16,11 +16,11 @@ from acme_manager.ring.election.leases import majority_size
 from acme_manager.ring.protocol.meta import ClusterOrigin
 from acme_manager.ring.shared_map import store
 from acme_manager.ring.types import MemberStatus
+from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Record, Storage
 from tests.simulation.cluster.faults import Faults
-from tests.simulation.cluster.lasting import LongFaults
+from tests.simulation.cluster.harness import Broken, Network, World
+from tests.simulation.cluster.long_faults import LongFaults
 from tests.simulation.cluster.node import CONFIG, STRANGER, Ask, Node, Operation, is_stranger
-from tests.simulation.cluster.outside import FENCE, CertificateAuthority, Record, Storage
-from tests.simulation.cluster.world import Broken, Network, World
 
 STORM = 60.0  # seconds of faults
 ELECTED_WITHIN = 8.0  # after the lease

@@ -18,9 +18,9 @@ from tests.simulation.cluster.broken_rules import (
     VOTER_CHANGES,
     vote_with_any_storage,
 )
+from tests.simulation.cluster.harness import Broken
 from tests.simulation.cluster.leases import restart_voters_of_isolated_leader
 from tests.simulation.cluster.run import simulate
-from tests.simulation.cluster.world import Broken
 
 CHUNK = 5
 ENOUGH = 100  # seeds in which a broken rule must have shown itself

@@ -15,7 +15,6 @@ from acme_manager.agent.daemon import AgentService, watch_server_for_changes
 from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.agent import Agent
 from tests.simulation.full_stack.cluster import ISSUER, run_scenario
 from tests.simulation.full_stack.network import (
     ALL_PORTS,
@@ -25,6 +24,7 @@ from tests.simulation.full_stack.network import (
     HttpTransport,
 )
 from tests.simulation.full_stack.tokens import create_token
+from tests.support.agent import Agent
 
 CERTIFICATE = {"issuer": ISSUER, "domain": "host.example.com"}
 FAILOVER_SECONDS = 100  # a missed heartbeat and the pause between two runs; the periodic run comes much later

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import attrs
 
 from tests.bench.figures import say, table
+from tests.simulation.lifecycle.checker import BINS, by_rule, chi_square, find_violations, spread
 from tests.simulation.lifecycle.fleet import DAY, LIFETIMES
-from tests.simulation.lifecycle.judge import BINS, by_rule, chi_square, find_violations, spread
 from tests.simulation.lifecycle.year import Outcome, Plan, simulate
 
 _MAX_PRINTED_VIOLATIONS = 20

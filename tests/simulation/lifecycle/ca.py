@@ -22,8 +22,8 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
 from tests.fakes.ca import MemoryCa
 from tests.fakes.limits import LetsEncrypt
-from tests.simulation.lifecycle.book import Book, Leaf
 from tests.simulation.lifecycle.fleet import DAY, HOUR, LIFETIMES
+from tests.simulation.lifecycle.history import Book, Leaf
 
 _GIVES_UP = 30.0  # seconds that our client tries to reach a CA that is away
 _SLOWNESS = 40  # times, on a slow day: some orders take longer than they may

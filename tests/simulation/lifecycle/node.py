@@ -19,7 +19,7 @@ from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, PLAIN
-from tests.unit.services.world import World, open_world, with_limits, worker_metrics, worker_runs
+from tests.unit.services.harness import World, open_world, with_limits, worker_metrics, worker_runs
 
 # Seconds. By default (-check-renewal-interval), both are half an hour, which would be most of the cost: rounds in which
 # nothing is due. What is due rings a bell.

@@ -14,8 +14,8 @@ from tests.fakes.limits import list_excessive_refusals
 from tests.fakes.single_node import SingleNode
 from tests.simulation.lifecycle import year
 from tests.simulation.lifecycle.__main__ import main, report
+from tests.simulation.lifecycle.checker import find_violations
 from tests.simulation.lifecycle.fleet import DAY, HOUR, LIFETIMES
-from tests.simulation.lifecycle.judge import find_violations
 from tests.simulation.lifecycle.year import Plan, simulate
 
 # Less than `scripts/simulate year`, for the sake of time: 400 certificates for 5000, and fewer of the CA with windows,

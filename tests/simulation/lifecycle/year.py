@@ -29,12 +29,12 @@ from acme_manager.services.alerts.forecasts import build_forecast
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.simulation.lifecycle.book import Book, Life
 from tests.simulation.lifecycle.ca import Period, SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, DAY, HOUR, PLAIN, Member, make_fleet
+from tests.simulation.lifecycle.history import Book, Life
 from tests.simulation.lifecycle.node import Node, open_node
-from tests.unit.services.renewing import MovingClock
-from tests.unit.services.world import ALICE, World
+from tests.unit.services.harness import ALICE, World
+from tests.unit.services.renewal.harness import MovingClock
 
 _WEEK = 7 * DAY
 _KEYS = 64

@@ -15,11 +15,11 @@ from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.fakes.storage import MemoryStorage
 from tests.unit.access.certificate_model import CertificateModel
 from tests.unit.access.user_model import UserModel
-from tests.unit.acme_server.world import Client
-from tests.unit.api.world import ADMIN, Api
+from tests.unit.acme_server.harness import Client
+from tests.unit.api.harness import ADMIN, Api
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 from tests.unit.web.access.helpers import configure, configure_common, copyable_texts, secret_of
 from tests.unit.web.browser import Browser
 

@@ -12,7 +12,7 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.access.credential_model import STORAGE_PREFIXES, bearer_headers
 from tests.unit.api.issuer_settings import CA, DNS, send
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 RESTRICTED_CA = CA | {"restricted": True}
 PROTECTED_NAME = "pay.example.com"

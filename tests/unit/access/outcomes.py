@@ -10,9 +10,9 @@ from urllib.parse import urlencode
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.refs import ObjectKind
+from tests.unit.access.harness import ACME_DOMAIN, CONFIDENTIAL, Reply, Scene
 from tests.unit.access.principals import KEY_DOWNLOADERS, KEY_READERS, OTHER_TEAM, OUTSIDERS, Principal
 from tests.unit.access.routes import NO_BODY, Route, fill_placeholders
-from tests.unit.access.scene import ACME_DOMAIN, CONFIDENTIAL, Reply, Scene
 
 _UNAUDITED_WRITES = {  # periodic reports of agents
     "POST /api/v1/certificate/report",

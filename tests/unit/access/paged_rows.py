@@ -16,11 +16,11 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
+from tests.unit.access.harness import DOMAIN, HOST, STORED_DNS_CREDENTIALS, STORED_ISSUER, Scene, given_restore
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST, STORED_DNS_CREDENTIALS, STORED_ISSUER, Scene, given_restore
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import certificate_params
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import certificate_params
 
 
 async def send(

@@ -13,7 +13,7 @@ from acme_manager.services.impact.model import build_impact
 from acme_manager.services.private_ca.administration import Revoked
 from acme_manager.services.private_ca.publication import PublishedCaState
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 ROOT = PrivateCaAuthority(issuer_id="root", certificate=make_certificate("Root", by="Root"), is_default=True)
 _CRL = "-----BEGIN X509 CRL-----\n-----END X509 CRL-----\n"

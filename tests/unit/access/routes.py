@@ -10,7 +10,8 @@ from typing import Any
 
 import attrs
 
-from tests.unit.access import scene
+from tests.unit.access import harness as scene
+from tests.unit.access.harness import ACME_DOMAIN, DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, PURPOSE, Scene
 from tests.unit.access.principals import (
     ACME_ACCOUNTS,
     ADMINISTRATOR,
@@ -29,7 +30,6 @@ from tests.unit.access.principals import (
     Principal,
 )
 from tests.unit.access.private_cas import ROOT
-from tests.unit.access.scene import ACME_DOMAIN, DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, PURPOSE, Scene
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
 NO_BODY: Any = object()

@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.http_server.openapi import build_openapi_document
 from tests.unit.access.api_parity import API_EQUIVALENTS, BROWSER_ONLY
-from tests.unit.access.scene import open_scene
+from tests.unit.access.harness import open_scene
 
 
 def find_gaps(pages: set[str], operations: set[str], table: dict[str, list[str]]) -> list[str]:

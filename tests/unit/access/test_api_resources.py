@@ -15,13 +15,13 @@ from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryR
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.errors import IssuanceFailed
-from tests.unit.access import scene as given
+from tests.unit.access import harness as given
 from tests.unit.access.caller import Caller
+from tests.unit.access.harness import DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, open_scene
 from tests.unit.access.principals import ADMINISTRATOR, Principal
-from tests.unit.access.scene import DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, open_scene
 from tests.unit.api.audit.helpers import audited
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.world import certificate_params
+from tests.unit.services.harness import certificate_params
 
 CERTIFICATE = {"issuer": "test", "domain": DOMAIN}
 OF_SHOP = f"owner=shop&issuer=test&domain={DOMAIN}"

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from tests.unit.access.credential_model import Site
-from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.acme_server.harness import open_acme_test_server
 
 STEPS = 25
 

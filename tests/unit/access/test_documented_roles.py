@@ -9,10 +9,10 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.token import Scope
+from tests.unit.access.harness import open_scene
 from tests.unit.access.outcomes import violations
 from tests.unit.access.principals import Principal
 from tests.unit.access.routes import ROUTES
-from tests.unit.access.scene import open_scene
 
 PAGE = Path(__file__).parents[3] / "docs/access/roles.md"
 PRINCIPALS_BY_COLUMN = {

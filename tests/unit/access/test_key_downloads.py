@@ -17,10 +17,10 @@ from acme_manager.services.certificate_store.versions import CertificateVersionS
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.api.audit.helpers import entries, open_audited
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
-from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.access.helpers import configure_common
 from tests.unit.web.browser import administrator
 

@@ -7,10 +7,10 @@ import logging
 import pytest
 import structlog
 
+from tests.unit.access.harness import open_scene
 from tests.unit.access.outcomes import violations
 from tests.unit.access.principals import EVERYBODY, OTHER_TEAM
 from tests.unit.access.routes import LOGIN_ROUTES, ROUTES
-from tests.unit.access.scene import open_scene
 
 pytestmark = pytest.mark.usefixtures("reused_alert_count")
 

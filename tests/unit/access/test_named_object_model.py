@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tests.unit.access.named_object_model import NamedObjectSite
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])

@@ -26,7 +26,7 @@ from acme_manager.services.access.access_history import AccessHistory
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
 from tests.unit.access.credential_model import (
     ISSUER,
     MEMBERS,
@@ -36,13 +36,13 @@ from tests.unit.access.credential_model import (
     bearer_headers,
     get_account_id,
 )
-from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.acme_server.harness import open_acme_test_server
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.served import serving
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
+from tests.unit.api.socket_server import serving
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.certificates.interrupted_requests import finish_requests
-from tests.unit.services.world import NOW, token_params
+from tests.unit.services.harness import NOW, token_params
 from tests.unit.web.browser import administrator
 
 SERVER_KEY = f"{TEAM}/{ISSUER}/www.example.com"

@@ -19,9 +19,9 @@ from acme_manager.http_server.responses.page_cursor import PageCursor, encode_cu
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.web.rendering import paging as web_paging
 from tests.unit.access import paged_rows as rows
+from tests.unit.access.harness import DOMAIN, HOST, Scene, open_scene
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST, Scene, open_scene
-from tests.unit.services.cataloguing import certificate
+from tests.unit.services.catalogue.harness import certificate
 
 PAGE_SIZE = 2
 MAX_PAGES = 60

@@ -23,14 +23,14 @@ from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.access.user_management import UserManagement
 from tests.fakes.storage import MemoryStorage
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
 from tests.unit.access.credential_model import OIDC, STORAGE_PREFIXES, bearer_headers
-from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.acme_server.harness import open_acme_test_server
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.served import serving
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
+from tests.unit.api.socket_server import serving
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
-from tests.unit.services.world import NOW, FixedClock
+from tests.unit.services.harness import NOW, FixedClock
 from tests.unit.web.access.helpers import configure, configure_common, copyable_texts
 from tests.unit.web.browser import Browser, administrator
 

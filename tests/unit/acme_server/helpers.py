@@ -19,7 +19,7 @@ from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.acme_server.world import AcmeTestServer, Client, der, open_acme_test_server
+from tests.unit.acme_server.harness import AcmeTestServer, Client, der, open_acme_test_server
 
 ADMIN = {"X-API-Key": "admin"}
 CADDY = "Caddy/2.6.2 CertMagic acmez (linux; amd64)"

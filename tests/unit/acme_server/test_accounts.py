@@ -13,9 +13,9 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.storage import keys
 from tests.fakes.storage import MemoryStorage
+from tests.unit.acme_server.harness import Client, key_change, open_acme_test_server
 from tests.unit.acme_server.helpers import problem_type
-from tests.unit.acme_server.world import Client, key_change, open_acme_test_server
-from tests.unit.services.world import FixedClock, MovableClock
+from tests.unit.services.harness import FixedClock, MovableClock
 
 
 @pytest.mark.parametrize(

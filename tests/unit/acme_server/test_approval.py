@@ -15,11 +15,11 @@ from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.responses.problem_kinds import get_problem_kind
 from acme_manager.issuance.jws import AccountKey
+from tests.unit.acme_server.harness import AcmeTestServer, Client
 from tests.unit.acme_server.helpers import ADMIN, entries, open_audited, problem_type
-from tests.unit.acme_server.world import AcmeTestServer, Client
-from tests.unit.api.world import Api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import MovableClock
+from tests.unit.api.harness import Api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import MovableClock
 from tests.unit.web.browser import administrator
 
 

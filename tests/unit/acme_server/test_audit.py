@@ -8,8 +8,8 @@ from cryptography.x509 import load_pem_x509_certificate
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
+from tests.unit.acme_server.harness import Client, csr_for
 from tests.unit.acme_server.helpers import ADMIN, entries, open_audited
-from tests.unit.acme_server.world import Client, csr_for
 
 
 async def test_revocation_with_certificate_key_is_audited_for_owner() -> None:

@@ -15,8 +15,8 @@ from acme_manager.domain.acme_server.client_behaviors import UNKNOWN_CLIENT, ide
 from acme_manager.domain.acme_server.client_guides import load_acme_client_guides
 from acme_manager.domain.cluster import formats
 from acme_manager.ports.issuance import IssuerMetadata
+from tests.unit.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.acme_server.helpers import ADMIN, CADDY, Program, problem_type
-from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
 
 BEHAVIORS = (*load_client_behaviors(), UNKNOWN_CLIENT)
 CERT_MANAGER = "cert-manager-orders/v1.21.1 (linux/amd64) cert-manager/2d0d7f7"

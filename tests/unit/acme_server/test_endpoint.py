@@ -11,8 +11,8 @@ from acme_manager.acme_server.server import AcmeTlsEndpoint
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.http_server.tls.contexts import perform_in_memory_handshake
-from tests.parts.program import PATIENCE
-from tests.unit.acme_server.world import open_acme_test_server
+from tests.support.program import PATIENCE
+from tests.unit.acme_server.harness import open_acme_test_server
 
 
 async def served_serial(endpoint: AcmeTlsEndpoint) -> str:

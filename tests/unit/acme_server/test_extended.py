@@ -9,9 +9,9 @@ import trio.testing
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.util.concurrency import run_in_background
+from tests.unit.acme_server.harness import AcmeTestServer, csr_for, open_acme_test_server
 from tests.unit.acme_server.helpers import list_validity_at_ca, revoke
-from tests.unit.acme_server.world import AcmeTestServer, csr_for, open_acme_test_server
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 WWW = "www.example.com"
 SHOP = "shop.example.com"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
+from tests.unit.acme_server.harness import csr_for, open_acme_test_server
 from tests.unit.acme_server.helpers import problem_type
-from tests.unit.acme_server.world import csr_for, open_acme_test_server
 
 
 @pytest.mark.parametrize(("code", "status"), [("caa", 403), ("badCSR", 400), ("serverInternal", 403)])

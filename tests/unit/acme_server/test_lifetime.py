@@ -9,8 +9,8 @@ import pytest
 
 from acme_manager.domain.certificates.certificate import certificate_to_json
 from acme_manager.domain.cluster import formats
-from tests.unit.acme_server.world import open_acme_test_server
-from tests.unit.services.world import NOW
+from tests.unit.acme_server.harness import open_acme_test_server
+from tests.unit.services.harness import NOW
 
 NOT_AFTER = NOW + timedelta(days=6, hours=20)
 

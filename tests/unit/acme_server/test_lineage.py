@@ -11,9 +11,9 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import KeyType, compute_ari_certificate_id, generate_private_key
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from tests.unit.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
-from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 WWW = "www.example.com"
 SHOP = "shop.example.com"

@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
-from tests.unit.acme_server.world import csr_for, der, open_acme_test_server
+from tests.unit.acme_server.harness import csr_for, der, open_acme_test_server
 
 
 async def test_proxmox_ve_orders_renews_and_revokes() -> None:

@@ -27,8 +27,8 @@ from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
-from tests.unit.services.world import NOW, FixedClock, MovableClock
+from tests.unit.acme_server.harness import URL, csr_for, open_acme_test_server
+from tests.unit.services.harness import NOW, FixedClock, MovableClock
 
 
 def names_in(chain: str) -> set[str]:

@@ -37,11 +37,11 @@ from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
-from tests.parts.old_csr import old_csr
+from tests.support.old_csr import old_csr
+from tests.unit.acme_server.harness import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
 from tests.unit.acme_server.helpers import problem_type
-from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
+from tests.unit.services.harness import ALICE, certificate_params, preflight, with_limits
 from tests.unit.services.limits.nodes import record_issuance
-from tests.unit.services.world import ALICE, certificate_params, preflight, with_limits
 
 
 async def test_error_names_the_identifier_that_token_may_not_request() -> None:

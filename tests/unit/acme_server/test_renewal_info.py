@@ -11,8 +11,8 @@ from acme_manager.domain.certificates.keys import KeyType, compute_ari_certifica
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.encoding import encode_base64url
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import AcmeTestServer, der, open_acme_test_server
-from tests.unit.services.world import MovableClock
+from tests.unit.acme_server.harness import AcmeTestServer, der, open_acme_test_server
+from tests.unit.services.harness import MovableClock
 
 
 async def get_renewal_info(server: AcmeTestServer, chain: str) -> tuple[int, Any]:

@@ -32,10 +32,10 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
+from tests.unit.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
-from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 WWW = "www.example.com"
 

@@ -11,9 +11,9 @@ from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery
+from tests.unit.acme_server.harness import AcmeTestServer, Client, open_acme_test_server
 from tests.unit.acme_server.helpers import Program
-from tests.unit.acme_server.world import AcmeTestServer, Client, open_acme_test_server
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 
 async def test_certificate_records_its_acme_client(

@@ -7,8 +7,8 @@ import shlex
 import attrs
 import pytest
 
-from tests.parts.admin_cli import run_cli
-from tests.unit.api.world import Api
+from tests.support.admin_cli import run_cli
+from tests.unit.api.harness import Api
 from tests.unit.web.browser import administrator
 
 DOMAIN = "www.example.org"

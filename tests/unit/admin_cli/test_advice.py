@@ -12,7 +12,7 @@ from acme_manager.admin_cli.advice import COMMANDS_BY_PAGE, adapt_advice_to_term
 from acme_manager.admin_cli.errors import ApiError
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.errors import DnsFailed
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.access.scene import DOMAIN, given_running_order
+from tests.unit.access.harness import DOMAIN, given_running_order
 from tests.unit.admin_cli.cli import open_cli
 
 

@@ -16,9 +16,9 @@ from acme_manager.admin_cli.client import ApiClient
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.errors import IssuanceFailed, StorageUnavailable
 from tests.integration.site import case
-from tests.unit.access import scene as scenes
+from tests.unit.access import harness as scenes
+from tests.unit.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder
 from tests.unit.api.audit.helpers import audited
 from tests.unit.domain.discovery.samples import make_certificate, pem

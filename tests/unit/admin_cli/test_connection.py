@@ -27,10 +27,10 @@ from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.config.model import Flags
 from acme_manager.domain.certificates import keys
 from tests.integration.site import case
-from tests.parts.admin_cli import run_cli
-from tests.parts.program import PATIENCE, free_port
-from tests.parts.tls import server_files
-from tests.unit.api.served import open_server
+from tests.support.admin_cli import run_cli
+from tests.support.program import PATIENCE, free_port
+from tests.support.tls import server_files
+from tests.unit.api.socket_server import open_server
 
 OTHER_PIN = "sha256//" + "A" * 43 + "="
 

@@ -22,10 +22,10 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.times import parse_prometheus_duration
-from tests.parts.admin_cli import run_cli
-from tests.parts.program import PATIENCE
-from tests.unit.access import scene as scenes
-from tests.unit.access.scene import DOMAIN, HOST
+from tests.support.admin_cli import run_cli
+from tests.support.program import PATIENCE
+from tests.unit.access import harness as scenes
+from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.admin_cli.cli import SHOP, list_commands, open_cli, work_in_empty_folder  # noqa: F401
 
 

@@ -14,13 +14,13 @@ from structlog.testing import capture_logs
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.suggestions import suggest_name
-from tests.parts.admin_cli import run_cli
-from tests.unit.access import scene as scenes
+from tests.support.admin_cli import run_cli
+from tests.unit.access import harness as scenes
+from tests.unit.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
 from tests.unit.access.private_cas import ROOT
-from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
 from tests.unit.admin_cli.cli import Cli, list_commands, list_options
-from tests.unit.api.served import serving
-from tests.unit.services.world import certificate_params
+from tests.unit.api.socket_server import serving
+from tests.unit.services.harness import certificate_params
 
 # Independent of the commands' own options: what the name says about a command.
 DESTRUCTIVE_NAME = re.compile(

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from acme_manager.admin_cli.commands.context import describe_identity
-from tests.parts.admin_cli import run_cli
-from tests.parts.mailbox import SECRET
-from tests.unit.access import scene as scenes
+from tests.support.admin_cli import run_cli
+from tests.support.servers.mailbox import SECRET
+from tests.unit.access import harness as scenes
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.api.served import open_server
+from tests.unit.api.socket_server import open_server
 
 REQUEST = "certificate request default/nas.example.com b.example.com --issuer test"
 

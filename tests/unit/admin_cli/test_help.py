@@ -16,8 +16,8 @@ from acme_manager.admin_cli.command import GlobalOption
 from acme_manager.admin_cli.commands.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.admin_cli_reference import describe_command, walk_commands
-from tests.parts.admin_cli import run_cli
-from tests.parts.program import PATIENCE
+from tests.support.admin_cli import run_cli
+from tests.support.program import PATIENCE
 
 COMMANDS = [describe_command(context) for context in walk_commands()]
 

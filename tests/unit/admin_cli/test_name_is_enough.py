@@ -18,13 +18,13 @@ from acme_manager.services.certificates.server_certificate import ManagedServerC
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.served import serving
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import serving
+from tests.unit.services.harness import certificate_params
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
-from tests.unit.services.world import certificate_params
 from tests.unit.web.browser import administrator
 
 
@@ -52,7 +52,7 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
     async def check_provider(*_):
         return [PreflightResult(check="dns-01", ok=dns_works, detail="the provider's answer")]
 
-    monkeypatch.setattr("tests.unit.services.world.fake_http01_probe", probe)
+    monkeypatch.setattr("tests.unit.services.harness.fake_http01_probe", probe)
     monkeypatch.setattr("acme_manager.services.preflight.dns.check_dns01_prerequisites", check_provider)
     async with open_site() as site:
         credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org",))}

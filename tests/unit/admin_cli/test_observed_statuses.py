@@ -9,7 +9,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     ServedCertificateProbe,
 )
-from tests.unit.access import scene as scenes
+from tests.unit.access import harness as scenes
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 
 SERVED = ServedCertificateProbe(ok=True)

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import write_file
 from acme_manager.domain.access.token import encode_bearer_token
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.cli import list_commands, list_options
 from tests.unit.admin_cli.declarative.site import open_site
 

@@ -5,7 +5,7 @@ import pytest
 from werkzeug.exceptions import MethodNotAllowed
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.access.scene import DOMAIN
+from tests.unit.access.harness import DOMAIN
 from tests.unit.admin_cli.cli import SHOP, Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.services.orders.faulty_ca import STAGING_URL, reconfigure
 

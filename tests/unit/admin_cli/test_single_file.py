@@ -11,7 +11,7 @@ import zipfile
 import trio
 
 from acme_manager.admin_cli.single_file import build_from_installation
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 from tests.unit.admin_cli.declarative.site import open_site
 
 FILE = b"version: 1\ncertificates: [{owner: web, issuer: test, domain: www.example.com}]\n"

@@ -8,7 +8,7 @@ import attrs
 import click
 
 from tests.fakes.offline_ca import CA_BUNDLE
-from tests.unit.access.scene import given_stored_dns_credentials
+from tests.unit.access.harness import given_stored_dns_credentials
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
 
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"

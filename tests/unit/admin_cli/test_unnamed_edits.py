@@ -15,11 +15,11 @@ from acme_manager.errors import InvalidRequest, NameNotAllowed
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
-from tests.unit.api.served import serving
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import serving
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.services.orders.fallback_ca import second_ca
-from tests.unit.services.world import ALICE, certificate_params, open_world
 from tests.unit.web.browser import administrator
 
 NEW_DOMAIN = "shop.example.org"

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from acme_manager.domain.certificates.certificate import CertificateId
-from tests.unit.access.scene import DOMAIN
+from tests.unit.access.harness import DOMAIN
 from tests.unit.admin_cli.cli import Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.services.orders.faulty_ca import FaultyCa, reconfigure
 

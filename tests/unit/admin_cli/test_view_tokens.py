@@ -10,11 +10,11 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from tests.unit.access.caller import Caller
+from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST
 from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.world import open_world, token_params
+from tests.unit.services.harness import open_world, token_params
 from tests.unit.web.access.helpers import copyable_texts
 from tests.unit.web.browser import administrator
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from acme_manager.agent.files.install import validate_key_and_chain
-from tests.unit.agent.world import Host
+from tests.unit.agent.harness import Host
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "san": "api.example.com"}
 NAME = "ca/www.example.com"

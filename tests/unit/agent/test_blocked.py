@@ -24,8 +24,8 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, services
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
-from tests.parts.program import PATIENCE
-from tests.unit.agent.world import Host, host
+from tests.support.program import PATIENCE
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

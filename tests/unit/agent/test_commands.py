@@ -17,7 +17,7 @@ from trio.testing import MockClock
 
 from acme_manager.agent.commands import CHANGED_ENV_VAR, HookCommand, run_hook_command
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.mounts import MOUNTS
+from tests.support.mounts import MOUNTS
 
 ENVIRON = {"PATH": "/usr/bin:/bin", "ACME_MANAGER_TOKEN": "secret"}
 

@@ -23,8 +23,8 @@ from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.errors import ConfigInvalid
 from acme_manager.sandbox.run import become_subreaper
 from acme_manager.util.systemd import SystemdNotifier
-from tests.parts.program import PATIENCE
-from tests.unit.agent.world import Host, host
+from tests.support.program import PATIENCE
+from tests.unit.agent.harness import Host, host
 from tests.unit.util.fake_systemd import FakeSystemd
 
 __all__ = ["host"]

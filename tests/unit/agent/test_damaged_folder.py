@@ -18,7 +18,7 @@ from acme_manager.agent.files.formats import build_base64_csr, generate_private_
 from acme_manager.agent.run import OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.certificate import certificate_from_json, certificate_to_json
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

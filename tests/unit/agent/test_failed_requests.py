@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

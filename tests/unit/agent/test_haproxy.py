@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import OK
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

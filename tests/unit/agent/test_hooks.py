@@ -22,7 +22,7 @@ from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.keys import hash_pem_text
-from tests.unit.agent.world import Host, Server, fill, host
+from tests.unit.agent.harness import Host, Server, fill, host
 
 __all__ = ["host"]
 

@@ -16,7 +16,7 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
 from acme_manager.errors import ConfigInvalid, InputRejected
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

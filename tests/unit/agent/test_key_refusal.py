@@ -7,7 +7,7 @@ from acme_manager.agent.run import OK
 from acme_manager.agent.server.errors import KeyRefused
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.domain.certificates.keys import csrs_have_same_key
-from tests.unit.agent.world import Server, host
+from tests.unit.agent.harness import Server, host
 
 __all__ = ["host"]
 

@@ -16,8 +16,8 @@ from trio.testing import MockClock
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.metrics import _LISTEN_RETRY_SECONDS, _MAX_CONNECTIONS, serve_metrics
-from tests.parts.program import PATIENCE, free_port
-from tests.parts.tls import client_context, server_files
+from tests.support.program import PATIENCE, free_port
+from tests.support.tls import client_context, server_files
 
 
 @asynccontextmanager

@@ -15,7 +15,7 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
-from tests.unit.agent.world import Host, Server, host
+from tests.unit.agent.harness import Host, Server, host
 
 __all__ = ["host"]
 

@@ -9,7 +9,7 @@ import pytest
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -1,4 +1,4 @@
-"""The planner's decisions, case by case. tests/laws has the properties that hold for all inputs."""
+"""The planner's decisions, case by case. tests/property has the properties that hold for all inputs."""
 
 from __future__ import annotations
 

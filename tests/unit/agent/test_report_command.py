@@ -18,7 +18,7 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import BEGIN, CHAIN, KEY, LEAF, make_certificate, pem, scan
 
 __all__ = ["host"]

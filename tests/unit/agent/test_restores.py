@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.domain.certificates.keys import hash_pem_text
+from tests.unit.agent.harness import Host, host
 from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
-from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
 

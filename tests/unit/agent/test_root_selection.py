@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
-from tests.unit.agent.world import host
+from tests.unit.agent.harness import host
 
 __all__ = ["host"]
 

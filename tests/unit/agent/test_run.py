@@ -33,8 +33,8 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.storage.keys import build_private_key_backup_path
 from tests.unit.agent.certbot_files import NOW, certbot
 from tests.unit.agent.files.jks import read_jks
+from tests.unit.agent.harness import Host, Server, host
 from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
-from tests.unit.agent.world import Host, Server, host
 
 __all__ = ["host"]
 

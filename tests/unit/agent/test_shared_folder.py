@@ -16,7 +16,7 @@ from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.domain.certificates.chain import PemBundle
 from tests.fakes.crl_ca import CrlCa
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -17,8 +17,8 @@ from acme_manager.agent.tables import build_status_row, print_certificate_table
 from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
-from tests.parts.program import PATIENCE
-from tests.unit.agent.world import Host, host
+from tests.support.program import PATIENCE
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -15,7 +15,7 @@ from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.subcommands import AgentSubcommands, ConfirmationMissing
 from acme_manager.errors import NotFound
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

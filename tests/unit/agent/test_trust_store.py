@@ -20,7 +20,7 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 from tests.fakes.crl_ca import CrlCa
-from tests.unit.agent.world import Host, Server, host
+from tests.unit.agent.harness import Host, Server, host
 
 __all__ = ["host"]
 

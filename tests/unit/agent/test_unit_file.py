@@ -1,4 +1,4 @@
-"""The agent's packaged systemd unit. tests/integration/test_systemd.py checks it with systemd itself."""
+"""The agent's packaged systemd unit. tests/integration/installation/test_systemd.py checks it with systemd itself."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ import json
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.propagation import DnsPropagationChecker
 from acme_manager.errors import DnsFailed
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.samples import OFFLINE
 

@@ -14,9 +14,9 @@ import pytest
 
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.certificates.certificate import CertificateParams
-from tests.unit.api.served import SOON, Server, open_server
-from tests.unit.api.world import ADMIN
-from tests.unit.services.world import ALICE, MovableClock
+from tests.unit.api.harness import ADMIN
+from tests.unit.api.socket_server import SOON, Server, open_server
+from tests.unit.services.harness import ALICE, MovableClock
 
 PROXIED = ({"X-Forwarded-For": "192.0.2.7"}, {"Via": "1.1 proxy"}, {"Forwarded": "proto=https"})
 RENEW = "/api/v1/operations/renew"

@@ -9,7 +9,7 @@ import trio
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
 
 CERTIFICATE = {"domain": "example.com", "issuer": "test"}
 CREATIONS = {

@@ -9,11 +9,11 @@ import attrs
 import pytest
 
 from acme_manager.http_server.openapi import OWN_PREVIEW, format_route_pattern, get_route_description
+from tests.unit.access.harness import open_scene
 from tests.unit.access.principals import Principal
 from tests.unit.access.routes import NO_BODY, ROUTES, fill_placeholders
-from tests.unit.access.scene import open_scene
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 
 # Independent of the routes' own declarations: what the path says about a route.
 DESTRUCTIVE_PATH = re.compile(

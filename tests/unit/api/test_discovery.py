@@ -9,10 +9,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.domain.discovery.samples import LEAF, make_certificate, pem
 from tests.unit.services.endpoints.monitoring import issue_chain, open_monitor
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import administrator
 
 SHOP = make_certificate("shop.example.com", "shop.example.com", by="Other CA")

@@ -9,8 +9,8 @@ import pytest
 from acme_manager.actions.dns import DnsTestResult
 from acme_manager.errors import DnsFailed
 from tests.unit.api.audit.helpers import audited
+from tests.unit.api.harness import open_api
 from tests.unit.api.issuer_settings import DNS, FIELDS, SECRET, send
-from tests.unit.api.world import open_api
 
 ZONES = [f"zone{number}.test" for number in range(6)]
 CREDENTIALS = DNS | {"zones": ZONES}

@@ -23,9 +23,9 @@ from tests.unit.api.cluster.forecasts import (
     read_days_until_outage,
     store_certificates,
 )
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
+from tests.unit.services.harness import NOW, MovableClock
 from tests.unit.services.limits.nodes import pause_new_orders
-from tests.unit.services.world import NOW, MovableClock
 from tests.unit.web.browser import administrator
 
 __all__ = ["api", "clock"]  # fixtures

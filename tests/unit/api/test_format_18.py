@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from acme_manager.domain.cluster import formats
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.services.stored_data import build_storage_with
 
 FORMAT_18 = json.loads((Path(__file__).parents[2] / "data" / "format-18.json").read_text())

@@ -14,9 +14,9 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.unit.api.harness import open_api
 from tests.unit.api.issuer_settings import CA, send
-from tests.unit.api.world import open_api
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 from tests.unit.web.browser import administrator
 
 FORMAT_27 = json.loads((Path(__file__).parents[2] / "data" / "format-27.json").read_text())

@@ -16,10 +16,10 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.storage import keys
 from tests.unit.api.audit.helpers import audited, entries
+from tests.unit.api.harness import open_api
 from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
-from tests.unit.api.world import open_api
 from tests.unit.dns.sources.helpers import build_registry
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 
 RECORD_PATH = keys.ISSUER_SETTINGS.build_path("certificates")

@@ -6,9 +6,9 @@ from trio.testing import MockClock
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited, IssuerUnavailable
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import with_limits
 from tests.unit.services.limits.nodes import record_issuance
-from tests.unit.services.world import with_limits
 
 
 async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:

@@ -9,8 +9,8 @@ from acme_manager.actions.limits import _format_remaining_time
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.ports.issuance import IssuanceStep
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import ALICE
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=3)
 

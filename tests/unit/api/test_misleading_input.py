@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ import json
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig, NotificationReceiver
-from tests.parts.mailbox import SECRET, mailbox
+from tests.support.servers.mailbox import SECRET, mailbox
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 
 RECEIVERS = "/api/v1/receivers"
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from acme_manager.config.model import CommonConfig
 from tests.fakes.plugins import plugin
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import NOW
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import NOW
 
 PATH = "/api/v1/plugins"
 

@@ -16,9 +16,9 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccountRefused, AcmeManagerError, DnsFailed
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.dns import MemoryLookup
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, WRONG_SECRET, send, use_memory_dns
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 from tests.unit.web.setup_forms import SECRET_INPUT, fill_in
 

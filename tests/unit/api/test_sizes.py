@@ -32,8 +32,8 @@ from acme_manager.domain.limits.sizes import (
     MAX_TOKEN_PATTERNS_PER_OWNER,
     MAX_TOKENS_PER_OWNER,
 )
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 
 CERTIFICATE, TOKEN, OPERATION = "/api/v1/certificate", "/api/v1/token", "/api/v1/operations/renew"
 REQUEST_BODY = {"domain": "example.com", "issuer": "test"}

@@ -15,8 +15,8 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.cli.agent import main
 from acme_manager.errors import AcmeManagerError
 from acme_manager.util.files import get_user_name
-from tests.parts.program import find_program, free_port
-from tests.unit.agent.world import Host, host
+from tests.support.program import find_program, free_port
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -16,7 +16,7 @@ from acme_manager.cli.agent_commands import AGENT
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from tests.unit.agent.conftest import cheap_files, no_services
-from tests.unit.agent.world import Host, Server, host
+from tests.unit.agent.harness import Host, Server, host
 
 __all__ = ["cheap_files", "host", "no_services"]
 

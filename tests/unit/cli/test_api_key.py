@@ -17,7 +17,7 @@ from acme_manager.services.access.users import USERS
 from acme_manager.storage import vault
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.collections.samples.users import make_user
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 CONFIG = """
 common:

@@ -20,9 +20,9 @@ from structlog.testing import capture_logs
 from acme_manager.cli.health import check_server_health
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from tests.parts.program import free_port
-from tests.unit.api.served import open_server, serving
-from tests.unit.api.world import open_api
+from tests.support.program import free_port
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import open_server, serving
 
 
 async def probe(flags: Flags, port: int | str, host: str = "127.0.0.1") -> int:

@@ -21,7 +21,7 @@ from acme_manager.config import dotenv
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.setup.files import ServerInstallationPaths
 from tests.fakes.dns import MemoryLookup
-from tests.unit.services.world import fake_http01_probe
+from tests.unit.services.harness import fake_http01_probe
 
 VAULT = ("-storage=https://vault.example:8200", "-check=false")
 Run = Callable[..., tuple[int, str]]

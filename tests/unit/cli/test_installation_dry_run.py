@@ -10,7 +10,7 @@ import pytest
 from acme_manager.cli import api_key, init, invite, join
 from acme_manager.config.secret_references import find_secret_settings
 from acme_manager.setup.other_node import RingMember, UnauthenticatedNodeClient
-from tests.parts.tls import authority
+from tests.support.tls import authority
 from tests.unit.cli.installation import NEW, fixture_places, fixture_run, read_content  # noqa: F401 fixtures
 
 

@@ -26,8 +26,8 @@ from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, recor
 from acme_manager.setup.host_commands import HostCommandFailed
 from acme_manager.setup.web_servers import caddy, change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerDriver
-from tests.parts.program import find_program
-from tests.parts.self_signed import write_certificate
+from tests.support.program import find_program
+from tests.support.self_signed import write_certificate
 from tests.unit.setup.nginx_site import use_nginx_site
 
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"

@@ -17,7 +17,7 @@ from tests.unit.services.backup.sample_records import store_sample_records
 from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage
 from tests.unit.services.collections.samples import bulk_operations
-from tests.unit.services.world import open_world
+from tests.unit.services.harness import open_world
 
 VAULT = Mock(certificate_prefix="certificates", token_prefix="tokens")
 

@@ -12,7 +12,7 @@ from acme_manager.config.api_key_rotation import (
     list_valid_api_keys,
 )
 from acme_manager.config.model import ApiKey
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 DAY = timedelta(days=1)
 ANNA, BEN = ApiKey(hash="a0", purpose="Anna"), ApiKey(hash="b0", purpose="Ben")

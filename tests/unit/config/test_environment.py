@@ -9,7 +9,7 @@ from acme_manager.config.dns_environment import read_dns_config
 from acme_manager.config.environment import validate_lego_ca_certificates, with_vault_address, with_vault_variables
 from acme_manager.config.model import DnsConfig, VaultConfig
 from acme_manager.errors import ValidationError
-from tests.parts.tls import server_files
+from tests.support.tls import server_files
 
 VAULT = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="e", certificate_prefix="c")
 PEM = "-----BEGIN CERTIFICATE-----\n"

@@ -11,7 +11,7 @@ from acme_manager.config.flags import Flags
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config
 from acme_manager.errors import ConfigInvalid
-from tests.parts.tls import self_signed
+from tests.support.tls import self_signed
 from tests.unit.config.samples import CLEAN
 
 

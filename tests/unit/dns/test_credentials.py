@@ -34,7 +34,7 @@ from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 NAME = "_acme-challenge.www.corp.example"
 

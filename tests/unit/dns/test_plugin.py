@@ -34,7 +34,7 @@ from acme_manager.sandbox.masking import SecretMasker
 from acme_manager.util.concurrency import KeyedLocks, run_in_background
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 from tests.unit.dns.fakes import MemoryProvider
 
 NAME = "_acme-challenge.www.example.com"

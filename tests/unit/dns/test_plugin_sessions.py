@@ -13,7 +13,7 @@ from acme_manager.config.model import Plugin
 from acme_manager.dns.plugin import DnsPluginSessions, PluginDnsProvider
 from acme_manager.errors import DnsFailed
 from tests.integration.dns.shipped import runner
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 BEGIN = """
 import json, os, socket, sys

@@ -18,7 +18,7 @@ from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.errors import DnsFailed
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.samples import OFFLINE, challenge_records
-from tests.unit.services.world import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 
 
 @attrs.define

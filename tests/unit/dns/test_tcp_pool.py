@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from acme_manager.dns.tcp_pool import DnsTcpConnectionPool, HostAndPort
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 
 @attrs.define

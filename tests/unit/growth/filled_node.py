@@ -35,12 +35,12 @@ from acme_manager.services.access.user_management import MAX_USERS
 from acme_manager.services.access.users import InvitationLink, User, UserRole
 from acme_manager.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
-from tests.unit.api.world import ADMIN, Api
+from tests.unit.api.harness import ADMIN, Api
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import Browser, administrator
-from tests.unit.web.planting import ALICE, open_planted
+from tests.unit.web.marked_data import ALICE, open_planted
 
 OWNER = ALICE.owner
 _WORKERS_THAT_START_ORDERS = {"renewal", "operations"}  # they run only inside a leadership term

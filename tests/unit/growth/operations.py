@@ -13,13 +13,13 @@ import attrs
 import trio.testing
 
 from acme_manager.domain.limits.sizes import KIB, MAX_BODY_BYTES
-from tests.unit.access.scene import STORED_DNS_CREDENTIALS, STORED_ISSUER
-from tests.unit.api.world import ADMIN
+from tests.unit.access.harness import STORED_DNS_CREDENTIALS, STORED_ISSUER
+from tests.unit.api.harness import ADMIN
 from tests.unit.domain.discovery.samples import pem
 from tests.unit.growth.elements import ElementKind, build_kind, get_expected_kinds
 from tests.unit.growth.filled_node import OWNER, FilledNode
 from tests.unit.web.browser import Element
-from tests.unit.web.planting import ALICE
+from tests.unit.web.marked_data import ALICE
 from tests.unit.web.routes import address_of, fill_placeholders, get_routes, post_routes
 
 _MAX_QUERY_BYTES = 30 * KIB  # the server accepts 32 KiB with the headers

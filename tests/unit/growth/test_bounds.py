@@ -20,9 +20,9 @@ from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.catalogue import host_index
 from acme_manager.services.certificates import deleted_counts
 from acme_manager.util.concurrency import run_in_thread_if
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_world
 
 REPORT = "/api/v1/certificate/report"
 

@@ -8,7 +8,7 @@ import structlog.testing
 import trio
 
 from acme_manager.http_server.middleware import choose_request_id
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 
 TOTAL = "acme_manager_http_requests_total"
 

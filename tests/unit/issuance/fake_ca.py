@@ -25,8 +25,8 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import IssuerRateLimited
 from tests.fakes.clock import elapsed
 from tests.fakes.limits import LetsEncrypt
+from tests.unit.issuance.ca_quirks import CAS, Answer, CaQuirks
 from tests.unit.issuance.chains import certify
-from tests.unit.issuance.habits import CAS, Answer, CaQuirks
 
 BASE = "https://ca.test"
 NOW = datetime(2026, 1, 2, tzinfo=UTC)

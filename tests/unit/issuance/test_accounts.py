@@ -29,8 +29,8 @@ from acme_manager.issuance.account_store import (
     generate_account_key,
 )
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
+from tests.unit.issuance.harness import ACCOUNT, FixedClock, issue, open_test_issuer
 
 STORAGE_DOWN = StorageUnavailable("Vault is sealed; unseal it")
 

@@ -18,9 +18,9 @@ from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.issuance.documents import UnreadableResponse, parse_renewal_info
 from acme_manager.ports.issuance import RenewalInfo
-from tests.unit.issuance.bench import issue, make_request, open_test_issuer
+from tests.unit.issuance.ca_quirks import Answer, CaQuirks, refusal
 from tests.unit.issuance.fake_ca import FakeCa, problem
-from tests.unit.issuance.habits import Answer, CaQuirks, refusal
+from tests.unit.issuance.harness import issue, make_request, open_test_issuer
 
 # RFC 9773 appendix A
 LEAF = """-----BEGIN CERTIFICATE-----

@@ -20,9 +20,9 @@ from acme_manager.issuance.account_store import (
 )
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, open_test_issuer
+from tests.unit.issuance.ca_quirks import CaQuirks, refusal
 from tests.unit.issuance.fake_ca import BASE, HMAC, KID, NOW, FakeCa
-from tests.unit.issuance.habits import CaQuirks, refusal
+from tests.unit.issuance.harness import ACCOUNT, FixedClock, issue, open_test_issuer
 
 OLD, NEW = ({"eab": True, "kid": kid, "hmac": b64encode(HMAC).decode()} for kid in ("old", KID))
 REAL = {"ca_dir_url": f"{BASE}/real"}

@@ -7,8 +7,8 @@ import pytest
 import trio.testing
 
 from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed
-from tests.unit.issuance.bench import open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
+from tests.unit.issuance.harness import open_test_issuer
 
 
 async def test_a_check_asks_the_ca_for_the_account_each_time() -> None:

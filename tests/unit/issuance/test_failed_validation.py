@@ -16,9 +16,9 @@ from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
 from acme_manager.errors import DomainValidationFailed
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.clock import elapsed
-from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
+from tests.unit.issuance.ca_quirks import CaQuirks
 from tests.unit.issuance.fake_ca import FakeCa
-from tests.unit.issuance.habits import CaQuirks
+from tests.unit.issuance.harness import MemorySolver, issue, make_request, open_test_issuer
 
 MISMATCH = {
     "type": "urn:ietf:params:acme:error:rejectedIdentifier",

@@ -25,8 +25,8 @@ from acme_manager.errors import (
     IssuerRateLimited,
     IssuerUnavailable,
 )
-from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import BASE, NOW, FakeCa, Fault, problem
+from tests.unit.issuance.harness import MemorySolver, issue, make_request, open_test_issuer
 
 
 def _on(path: str, answer: httpx.Response | Exception) -> Fault:

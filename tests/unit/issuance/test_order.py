@@ -16,9 +16,9 @@ from trio.testing import MockClock
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem, leaf_matches_csr_key
 from acme_manager.errors import AccountRefused, DnsFailed, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata, PlacedOrder
-from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
+from tests.unit.issuance.ca_quirks import Answer, CaQuirks, refusal
 from tests.unit.issuance.fake_ca import BASE, FakeCa, as_response, problem
-from tests.unit.issuance.habits import Answer, CaQuirks, refusal
+from tests.unit.issuance.harness import MemorySolver, issue, make_request, open_test_issuer
 
 OLD = {"name": "www.example.org", "value": "from an earlier process"}
 

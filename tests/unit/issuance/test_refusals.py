@@ -8,8 +8,8 @@ import pytest
 from acme_manager.acme_server.problems import StoredAcmeProblem, to_acme_problem
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
-from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
+from tests.unit.issuance.harness import issue, make_request, open_test_issuer
 
 NAME = "www.example.org"
 CAA_RECHECK = f"rechecking caa: While processing CAA for {NAME}: CAA record for example.org prevents issuance"

@@ -9,8 +9,8 @@ import trio
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
-from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
+from tests.unit.issuance.harness import issue, make_request, open_test_issuer
 
 PAGE = "<title>Blocked</title>"
 FOREIGN_RESPONSES = (

@@ -15,7 +15,7 @@ from acme_manager.issuance.account_store import AccountStorageLocation
 from acme_manager.issuance.issuer import open_acme_issuer
 from acme_manager.issuance.transport import create_ca_tls_context, validate_ca_url
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import FixedClock
+from tests.unit.issuance.harness import FixedClock
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from acme_manager.storage.markers import START_EMPTY_KEY
 from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from scripts.manual import blocks
 from scripts.packages import containers, manifest
-from tests.parts.program import find_program
+from tests.support.program import find_program
 from tests.unit.packages.chart import CHART, parse_objects, render, run_helm
 
 ROOT = Path(__file__).parents[3]

@@ -17,7 +17,7 @@ from acme_manager.errors import BackupInvalid
 from acme_manager.services.backup.backup import check_data_format_supported
 from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
 from acme_manager.storage.markers import FORMAT_KEY, _derive_marker_names
-from tests.parts.program import find_program
+from tests.support.program import find_program
 from tests.unit.packages.chart import render
 
 capacity = import_module("config.helm.acme-manager.files.preflight.capacity")

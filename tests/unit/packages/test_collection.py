@@ -21,7 +21,7 @@ from config.ansible.plugins.module_utils import token_rights
 from scripts.ansible_tables import read_role_options
 from scripts.manual import ROOT, blocks
 from scripts.packages import collection
-from tests.parts.program import find_program
+from tests.support.program import find_program
 from tests.unit.admin_cli.cli import open_cli
 
 SOURCE = ROOT / collection.SOURCE

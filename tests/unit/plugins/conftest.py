@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from acme_manager.plugin_runner import locate_shipped_plugin
-from tests.parts.preloaded import preloaded
+from tests.support.preloaded_script import preloaded
 from tests.unit.plugins import helpers
 
 

@@ -8,8 +8,8 @@ import attrs
 import pytest
 
 from acme_manager.util.concurrency import map_concurrently
-from tests.parts.dns_apis import AcmeDns, acme_dns
-from tests.parts.faults import Answer, FaultProxy
+from tests.support.faults import Answer, FaultProxy
+from tests.support.servers.dns_apis import AcmeDns, acme_dns
 from tests.unit.plugins.helpers import NAME, VALUE, Outcome, Zones, good, run
 
 

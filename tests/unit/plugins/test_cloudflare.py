@@ -8,8 +8,8 @@ import attrs
 import pytest
 import trio
 
-from tests.parts.dns_apis import Cloudflare, cloudflare
-from tests.parts.faults import Answer, FaultProxy
+from tests.support.faults import Answer, FaultProxy
+from tests.support.servers.dns_apis import Cloudflare, cloudflare
 from tests.unit.plugins.helpers import NAME, VALUE, Zones, good, run
 
 

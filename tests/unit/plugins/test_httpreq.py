@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 import attrs
 import pytest
 
-from tests.parts.dns_apis import HttpReq, httpreq
-from tests.parts.faults import Answer, FaultProxy
+from tests.support.faults import Answer, FaultProxy
+from tests.support.servers.dns_apis import HttpReq, httpreq
 from tests.unit.plugins.helpers import NAME, VALUE, Zones, good, run
 
 MADE_FROM = {"domain": "www.example.test", "key_authorization": "the-token.the-thumbprint"}

@@ -13,9 +13,9 @@ import attrs
 import pytest
 import trio
 
-from tests.parts import tls
-from tests.parts.dns_apis import header, reply
-from tests.parts.faults import Answer, Delay, FaultProxy, Reply, Request, faulty_server
+from tests.support import tls
+from tests.support.faults import Answer, Delay, FaultProxy, Reply, Request, faulty_server
+from tests.support.servers.dns_apis import header, reply
 from tests.unit.plugins.helpers import NAME, good, run
 
 KEY = "the-secret-key"

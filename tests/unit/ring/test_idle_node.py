@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import trio
 
 from acme_manager.errors import StorageUnavailable
-from tests.unit.ring.world import Running, World, until, virtually
+from tests.unit.ring.harness import Running, World, until, virtually
 
 HEARTBEAT_SECONDS = 6.2  # with the latency of storage
 

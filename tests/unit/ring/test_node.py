@@ -25,7 +25,7 @@ from acme_manager.ring.types import Address
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
-from tests.unit.ring.world import Running, VirtualClock, World, literally, until, virtually
+from tests.unit.ring.harness import Running, VirtualClock, World, literally, until, virtually
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))]  # simulations have hundreds
 

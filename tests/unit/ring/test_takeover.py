@@ -7,7 +7,7 @@ import trio
 
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import NoQuorum, NotLeader
-from tests.unit.ring.world import World, until, virtually
+from tests.unit.ring.harness import World, until, virtually
 
 TAKEN_OVER = 75.0
 

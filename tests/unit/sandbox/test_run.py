@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from acme_manager.sandbox import run as running
 from acme_manager.sandbox.program import ExternalProgram, ProgramRefused
 from acme_manager.sandbox.run import ProgramOutputTooLarge, run_sandboxed_program
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 from tests.unit.sandbox.programs import PYTHON, nothing_left, runs, script
 
 SOON = 60.0  # seconds, on a busy machine; no program here ends by itself before

@@ -14,8 +14,8 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.renewing import MovingClock
-from tests.unit.services.world import World, open_world
+from tests.unit.services.harness import World, open_world
+from tests.unit.services.renewal.harness import MovingClock
 
 MapContent = Mapping[str, bytes]
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 
 async def build_storage_with(records: Mapping[str, Any]) -> MemoryStorage:

@@ -27,8 +27,8 @@ from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from acme_manager.storage.vault import count_json_strings, unpack_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.harness import FixedClock, open_world
 from tests.unit.services.stored_data import build_storage_with
-from tests.unit.services.world import FixedClock, open_world
 
 _DATA = Path(__file__).parents[2] / "data"
 FIRST_RELEASE = json.loads((_DATA / "first-release.json").read_text())

@@ -8,9 +8,9 @@ import trio
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.services.revocation import revocation
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.services.orders.fallback_ca import second_ca
-from tests.unit.services.world import ALICE, certificate_params
 
 
 class Scenario:

@@ -19,14 +19,14 @@ from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.helpers import open_audited
-from tests.unit.services.audit.planting import plant_entry
-from tests.unit.services.cleaning import open_cleaning, secret
+from tests.unit.services.audit.sample_entries import plant_entry
+from tests.unit.services.bulk_operations.harness import open_operating
+from tests.unit.services.cleanup.harness import open_cleaning, secret
 from tests.unit.services.cleanup.samples import build_sample_storage
-from tests.unit.services.notifications.scene import make_dispatcher, scene
-from tests.unit.services.operating import open_operating
+from tests.unit.services.harness import ALICE, NOW, MovableClock, audit_on, certificate_params, open_world, token_params
+from tests.unit.services.notifications.harness import make_dispatcher, scene
 from tests.unit.services.orders.leftover_records import LeftoverRecordSite, leave_records
 from tests.unit.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, unrevoked
-from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, certificate_params, open_world, token_params
 
 YEAR = timedelta(days=365)
 

@@ -13,8 +13,8 @@ from acme_manager.setup.host_commands import find_executable
 from acme_manager.setup.web_servers import apache, caddy, change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerConfigChange, WebServerRefused
 from acme_manager.setup.web_servers.key_types import NewCertificate
-from tests.parts.program import NotInstalled
-from tests.unit.services.world import FixedClock
+from tests.support.program import NotInstalled
+from tests.unit.services.harness import FixedClock
 
 MODULES = "/usr/lib/apache2/modules/mod_{}.so"
 

@@ -10,7 +10,7 @@ from acme_manager.ports.storage import Storage
 from acme_manager.storage.guarded import GuardedStorage
 from tests.fakes.single_node import SingleStorage
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 CHANGES: list[Callable[[Storage], Awaitable[object]]] = [
     lambda storage: storage.put("a", {"n": 1}, expected=0),

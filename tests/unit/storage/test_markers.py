@@ -20,7 +20,7 @@ from acme_manager.storage.embedded.node import StorageNode
 from acme_manager.storage.embedded.stateful_set import StatefulSet
 from acme_manager.storage.markers import FORMAT_KEY, StorageMarkers
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.kubernetes_api import SERVICE, kubernetes_api
+from tests.support.servers.kubernetes_api import SERVICE, kubernetes_api
 
 
 def build_markers(folder, secret, previous_secret=None, start_empty=""):

@@ -15,7 +15,7 @@ from acme_manager.util.concurrency import (
     run_in_background,
     unwrap_single_exception,
 )
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 
 async def test_a_single_failure_leaves_a_nursery_as_itself_and_keeps_its_cause() -> None:

@@ -16,7 +16,7 @@ from werkzeug.datastructures import FileStorage, Headers
 from werkzeug.test import encode_multipart
 
 from acme_manager.domain.access.token import Scope
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 
 API_KEY = "admin"
 _VOID = frozenset({"area", "base", "br", "col", "embed", "hr", "img", "input", "link", "meta", "source", "track"})

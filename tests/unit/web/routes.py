@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 import attrs
 
 from tests.fakes.pki_engine import ROOT_FINGERPRINT
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 
 
 class Role(Enum):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from tests.unit.api.world import Api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import certificate_params
+from tests.unit.api.harness import Api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import certificate_params
 
 
 async def fill_small_installation(api: Api) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.domain.access.token import Scope
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.web.browser import Browser, administrator, owner
 
 

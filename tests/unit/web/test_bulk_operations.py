@@ -13,9 +13,9 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationFailure
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.web.bulk_operations import BulkOperationDraft, group_failures_by_cause
 from acme_manager.web.rendering.forms import Form
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.services.orders.fallback_ca import second_ca
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import administrator, owner
 
 

@@ -13,9 +13,9 @@ from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import Settings
 from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, RaftServer, describe_down_voters
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import Browser, administrator, owner
 
 

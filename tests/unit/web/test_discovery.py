@@ -8,9 +8,9 @@ from urllib.parse import parse_qs
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import key_to_pem
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.domain.discovery.samples import KEY, LEAF, make_certificate, pem, scan
-from tests.unit.services.world import ALICE, NOW, certificate_params
+from tests.unit.services.harness import ALICE, NOW, certificate_params
 from tests.unit.web.browser import administrator, owner
 
 SHOP = make_certificate("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA")

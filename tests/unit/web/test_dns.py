@@ -16,10 +16,10 @@ from acme_manager.dns.providers import is_credential_variable
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from tests.fakes.plugins import plugin
 from tests.unit.api.audit.helpers import open_audited
-from tests.unit.api.served import Follower, Recorder, serving
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, NOW
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.api.socket_server import Follower, Recorder, serving
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, NOW
 from tests.unit.web.browser import Browser, administrator, owner
 
 SECRET = "planted-value"

@@ -11,9 +11,9 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import IssuerUnavailable, StorageUnavailable
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 from tests.unit.web.browser import Browser, Page, administrator, owner
-from tests.unit.web.planting import OwnerData, find_marker_words, open_planted
+from tests.unit.web.marked_data import OwnerData, find_marker_words, open_planted
 from tests.unit.web.routes import Role, address_of, get_routes
 from tests.unit.web.security_checks import check_headers, check_markup
 

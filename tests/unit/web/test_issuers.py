@@ -15,10 +15,10 @@ from acme_manager.services.settings import Settings
 from acme_manager.web.private_ca import find_required_root
 from tests.fakes.ca import MemoryCa
 from tests.unit.access.private_cas import RecordingPrivateCas
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import with_limits
 from tests.unit.services.limits.nodes import record_issuance
-from tests.unit.services.world import with_limits
 from tests.unit.web.browser import Browser, Element, Page, administrator, owner
 
 

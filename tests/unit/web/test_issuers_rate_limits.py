@@ -8,8 +8,8 @@ import pytest
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.ports.issuance import IssuanceStep
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import ALICE
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, administrator, owner
 

@@ -8,8 +8,8 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.token import Scope
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"}
 JSON = {"Accept": "application/json"}

@@ -12,7 +12,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.web.manual import FORMER_PAGES
 from acme_manager.web.rendering.menu import HELP_PAGES
 from scripts import manual_site
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.web.browser import Browser, administrator
 
 LINK = re.compile(r"manual/([\w/-]+\.html)(?:#([\w-]+))?")

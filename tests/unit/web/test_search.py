@@ -7,9 +7,9 @@ from cryptography.hazmat.primitives import hashes
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 

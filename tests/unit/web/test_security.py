@@ -16,10 +16,10 @@ import pytest
 from acme_manager.asgi import SECURITY_HEADERS
 from acme_manager.http_server.requests import query as query_decoder
 from acme_manager.web.rendering.forms import Form
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
 from tests.unit.web.access.isolation import NONEXISTENT_NAMES, snapshot
 from tests.unit.web.browser import Browser, Page, administrator, owner
-from tests.unit.web.planting import ALICE, open_planted
+from tests.unit.web.marked_data import ALICE, open_planted
 from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.web.security_checks import check_headers, check_link, check_markup
 

@@ -13,8 +13,8 @@ from acme_manager.domain.certificates.keys import key_to_pem
 from acme_manager.web.rendering.forms import Form
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.unit.api.audit.helpers import open_audited
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 from tests.unit.web.routes import get_routes
 from tests.unit.web.setup_forms import SECRET, SECRET_INPUT, SERVER_INPUT, fill_in

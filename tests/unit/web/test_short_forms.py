@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from acme_manager.domain.access.token import Scope
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.web.browser import administrator
 
 FORMS = ("certificate-request", "certificate-import", "csr-create", "endpoint-form", "token-create")

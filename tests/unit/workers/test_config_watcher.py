@@ -16,7 +16,7 @@ from acme_manager.errors import ConfigInvalid, ValidationError
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import WakeupEvent
 from acme_manager.workers.config_watcher import ConfigWatcher
-from tests.unit.services.world import audit_on
+from tests.unit.services.harness import audit_on
 
 CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", hmac="a secret")
 VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")

@@ -11,9 +11,9 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.util.concurrency import run_in_background
 from acme_manager.workers.leader import LeaderTermRunner
-from tests.unit.services.cleaning import WEB, open_cleaning, put, secret
+from tests.unit.services.cleanup.harness import WEB, open_cleaning, put, secret
+from tests.unit.services.harness import open_world, worker_runs
 from tests.unit.services.state.snapshots import storage_with_snapshot
-from tests.unit.services.world import open_world, worker_runs
 
 
 async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_clock: trio.testing.MockClock) -> None:

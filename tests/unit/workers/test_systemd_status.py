@@ -8,7 +8,7 @@ from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChe
 from acme_manager.util.systemd import SystemdNotifier
 from acme_manager.workers.process import report_status_to_systemd
 from tests.fakes.clock import elapsed
-from tests.unit.services.world import settings_with
+from tests.unit.services.harness import settings_with
 
 
 class RecordingNotifier(SystemdNotifier):

@@ -9,8 +9,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.token import hash_secret
-from tests.parts.admin_cli import run_cli
-from tests.unit.api.served import Server, open_server
+from tests.support.admin_cli import run_cli
+from tests.unit.api.socket_server import Server, open_server
 
 
 @attrs.frozen

@@ -15,7 +15,7 @@ from acme_manager.admin_cli.declarative.editor_schema import build_json_schema
 from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
 from acme_manager.errors import IssuanceFailed
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.world import MovableClock, token_params
+from tests.unit.services.harness import MovableClock, token_params
 
 FILE = """\
 version: 1

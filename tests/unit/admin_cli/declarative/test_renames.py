@@ -10,7 +10,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.errors import StorageDenied
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
 
 TEAMS = "version: 1\nteams: [{owner: web, max_certificates: 1}, {owner: shop}]\n"
 

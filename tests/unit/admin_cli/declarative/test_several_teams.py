@@ -12,7 +12,7 @@ from acme_manager.admin_cli.declarative.sources import read_declarations
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.world import token_params
+from tests.unit.services.harness import token_params
 
 
 def describe_team(owner, *token_names):

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
+from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
 
 NEW = {"owner": "shop", "name": "new", "issuer": "test", "domain": "new.shop.example"}

@@ -12,7 +12,7 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.cli.agent import main
-from tests.unit.agent.world import host
+from tests.unit.agent.harness import host
 
 __all__ = ["host"]
 

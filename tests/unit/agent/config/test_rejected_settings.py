@@ -16,7 +16,7 @@ from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.cli.agent import main
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

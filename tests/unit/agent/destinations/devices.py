@@ -14,7 +14,7 @@ from typing import Any
 import attrs
 import trio
 
-from tests.parts.tls import server_files
+from tests.support.tls import server_files
 
 # The program runs hundreds of times, so it imports as little as possible.
 _PROGRAM = f"""#!{sys.executable} -S

@@ -21,9 +21,9 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 from tests.unit.agent.destinations.devices import Device, device, noted, program_in
-from tests.unit.agent.world import Host, fill, host
+from tests.unit.agent.harness import Host, fill, host
 
 __all__ = ["host"]
 

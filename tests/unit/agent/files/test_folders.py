@@ -10,10 +10,10 @@ import pytest
 
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.run import OK
-from tests.unit.agent.earlier import configure, move_in
 from tests.unit.agent.files.helpers import add_acl_entry
-from tests.unit.agent.files.openness import open_folder
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.files.shared_folder import open_folder
+from tests.unit.agent.format_1_host import configure, move_in
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host", "open_folder"]
 

@@ -30,9 +30,9 @@ from acme_manager.errors import ConfigInvalid
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE
 from acme_manager.net.pool import ProxyAwareHttpTransport
-from tests.parts.program import LOOPBACK
-from tests.parts.tls import authority, client_context, server_files
-from tests.unit.api.served import Recorder, serving
+from tests.support.program import LOOPBACK
+from tests.support.tls import authority, client_context, server_files
+from tests.unit.api.socket_server import Recorder, serving
 from tests.unit.domain.text.samples import DAMAGE, SECRET
 
 TOKEN = encode_bearer_token("id", "secret")

@@ -22,11 +22,11 @@ from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.util.concurrency import run_in_background
-from tests.parts.agent import agent_of
 from tests.simulation.full_stack.cluster import _run_without_thread
+from tests.support.agent import agent_of
+from tests.unit.api.harness import ADMIN
 from tests.unit.api.hosts.event_streams import LIST, open_node
 from tests.unit.api.hosts.long_polls import EVENTS
-from tests.unit.api.world import ADMIN
 
 CERTIFICATE = CertificateId("alice", "test", "example.com")
 

@@ -18,9 +18,9 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState, parse_state_file
 from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file
 from acme_manager.domain.certificates.certificate import Certificate
-from tests.parts.program import PATIENCE
-from tests.unit.agent.earlier import FOLDER, move_in
-from tests.unit.agent.world import Host, host
+from tests.support.program import PATIENCE
+from tests.unit.agent.format_1_host import FOLDER, move_in
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

@@ -17,7 +17,7 @@ from acme_manager.agent.verification.listeners import LocalServiceId, TcpListene
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
-from tests.unit.agent.world import Host, host
+from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate
 
 __all__ = ["host"]

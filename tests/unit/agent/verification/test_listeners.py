@@ -13,8 +13,8 @@ import trio.testing
 
 from acme_manager.agent.verification import listeners, service_config
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
-from tests.parts.hosts import why_no_hosts
-from tests.parts.program import PATIENCE
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import PATIENCE
 
 HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
 ID = "0123456789ab" + "c" * 52

@@ -20,7 +20,7 @@ from acme_manager.tls_probe.handshake import fetch_served_certificate as probe_l
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.util.clock import SystemClock
-from tests.parts.tls import authority
+from tests.support.tls import authority
 from tests.unit.agent.verification.scripted_server import LOCALHOST, Script, context, long_probe_timeout, server
 
 __all__ = ["long_probe_timeout"]  # fixtures

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 
 APPROVALS, QUESTION, CERTIFICATE = "/api/v1/approvals", "/api/v1/question", "/api/v1/certificate"
 NAME = "api.pay.example"

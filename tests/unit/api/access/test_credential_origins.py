@@ -8,7 +8,7 @@ import pytest
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.services.stored_data import build_storage_with
 
 CERTIFICATE = {"issuer": "test", "domain": "www.pay.example"}

@@ -7,7 +7,7 @@ import pytest
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.errors import NotAuthenticated
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 
 
 async def test_key_that_is_empty_after_cleaning_is_refused():

@@ -15,10 +15,10 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.storage import keys
 from tests.unit.admin_cli.cli import open_cli
 from tests.unit.api.audit.helpers import open_audited
+from tests.unit.api.harness import open_api
 from tests.unit.api.issuer_settings import CA, DNS, send
-from tests.unit.api.world import open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, FixedClock, certificate_params
+from tests.unit.services.harness import ALICE, FixedClock, certificate_params
 from tests.unit.web.browser import administrator
 
 SAME_CA = CA | {"restricted": True}

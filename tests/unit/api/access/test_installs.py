@@ -9,9 +9,9 @@ import pytest
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.request_bodies import TokenParams
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 ALL_SCOPES = ["create", "read", "update", "delete"]
 SHARED = {"name": "shared", "issuer": "test", "domain": "example.com"}

@@ -8,8 +8,8 @@ from acme_manager.domain.access.team import Team
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.access.teams import TEAMS
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import token_params
 
 SHOP = "/api/v1/team/shop"
 OLD = {"guards": ["shop.example"], "agreed": ["a.pay.example"], "most_certificates": 3, "orders_a_week": 5}

@@ -11,8 +11,8 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import MovableClock, token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import MovableClock, token_params
 
 PATH = "/api/v1/token"
 RESTRICTED = token_params(

@@ -9,8 +9,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.services.access.tokens import compute_secret_version
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import MovableClock
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import MovableClock
 
 PATH = "/api/v1/token"
 TOKEN_BODY = {"username": "bob", "scope": ["read", "create"]}

@@ -9,7 +9,7 @@ from typing import Any
 import trio.testing
 
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
 
 BODY = {"domain": "a.example", "issuer": "test"}
 

@@ -13,8 +13,8 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
 from acme_manager.errors import OutcomeUnknown
 from tests.unit.api.audit.helpers import BODY, actions, audited, entries, open_audited
-from tests.unit.api.served import Follower, open_server
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import Follower, open_server
 
 CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {

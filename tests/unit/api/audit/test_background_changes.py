@@ -12,7 +12,7 @@ from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.storage import keys
 from acme_manager.storage.guarded import GuardedStorage
 from tests.unit.growth.filled_node import OWNER, open_filled_node
-from tests.unit.services.world import token_params
+from tests.unit.services.harness import token_params
 
 AUDITED_KINDS = (
     keys.ACME_ACCOUNT,

@@ -17,8 +17,8 @@ from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.storage import keys
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.audit.helpers import BODY, audited, entries
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import NOW, FixedClock
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import NOW, FixedClock
 from tests.unit.web.browser import administrator, owner
 
 WRITE_AHEAD = keys.AUDIT_WRITE_AHEAD.build_path("certificates")

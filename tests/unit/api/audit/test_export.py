@@ -14,9 +14,9 @@ from trio.testing import MockClock
 
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.served import open_server
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.audit.planting import plant_entry
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.api.socket_server import open_server
+from tests.unit.services.audit.sample_entries import plant_entry
 from tests.unit.web.browser import administrator, owner
 
 EXPORT = "/api/v1/audit/export"

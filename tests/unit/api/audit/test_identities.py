@@ -18,8 +18,8 @@ from acme_manager.services.audit.certificates import describe_operation_origin
 from acme_manager.services.audit.context import acting_for
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.audit.helpers import BODY, entries, open_audited
+from tests.unit.api.harness import Api
 from tests.unit.api.search.helpers import call
-from tests.unit.api.world import Api
 
 
 async def create_token(api: Api, owner: str) -> tuple[Any, dict[str, str]]:

@@ -12,9 +12,9 @@ from trio.testing import MockClock
 from acme_manager.domain.access.token import Scope
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.audit.helpers import BODY, audited, entries
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.harness import Api, open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 PATH = "/api/v1/certificate/test/a.example"
 

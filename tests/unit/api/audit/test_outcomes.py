@@ -8,8 +8,8 @@ import trio
 from acme_manager.errors import StorageUnavailable
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.audit.helpers import BODY, audited, entries, open_audited
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import FixedClock
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import FixedClock
 from tests.unit.web.browser import owner
 
 

@@ -9,7 +9,7 @@ from cryptography import x509
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
 from tests.unit.api.audit.helpers import BODY, entries, open_audited
-from tests.unit.api.world import ADMIN, Api
+from tests.unit.api.harness import ADMIN, Api
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.web.browser import administrator
 

@@ -11,8 +11,8 @@ from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.audit.helpers import BODY, audited, entries, open_audited
+from tests.unit.api.harness import open_api
 from tests.unit.api.search.helpers import call
-from tests.unit.api.world import open_api
 
 
 async def test_refusals_of_a_read_only_key_have_owner_and_object() -> None:

@@ -11,9 +11,9 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from tests.unit.api.audit.helpers import audited, entries, open_audited
+from tests.unit.api.harness import Api, open_api
 from tests.unit.api.search.helpers import call
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 OLD = formats.AUDIT_SUBJECTS - 1
 NEW = formats.AUDIT_SUBJECTS

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import Certificate
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params
 
 PATH = "/api/v1/operations"
 

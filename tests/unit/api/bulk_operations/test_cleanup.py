@@ -4,8 +4,8 @@ import pytest
 
 from acme_manager.api import bulk_operations
 from acme_manager.errors import StorageDenied
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.cleaning import WEB, put, secret
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.cleanup.harness import WEB, put, secret
 
 PATH = "/api/v1/operations/cleanup"
 

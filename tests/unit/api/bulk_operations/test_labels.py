@@ -8,8 +8,8 @@ import trio
 from acme_manager.errors import StorageDenied
 from acme_manager.services.bulk_operations import metadata_changes
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 
 PATH = "/api/v1/operations/labels"

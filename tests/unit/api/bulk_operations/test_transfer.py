@@ -15,8 +15,8 @@ from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_ke
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import StorageDenied
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, MovableClock, certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params
 from tests.unit.web.browser import administrator
 
 CERTIFICATE = "/api/v1/certificate/test/example.com"

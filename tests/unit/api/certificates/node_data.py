@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 
 
 def dump_node_data(api: Api) -> str:

@@ -4,8 +4,8 @@ import pytest
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, certificate_params
 
 WHERE = "/api/v1/certificate/attempts?issuer=test&domain=example.com"
 

@@ -8,9 +8,9 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
-from tests.unit.api.served import Follower
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import preflight
+from tests.unit.api.harness import Api, open_api
+from tests.unit.api.socket_server import Follower
+from tests.unit.services.harness import preflight
 
 CHECK = "/api/v1/certificate/check"
 REQUEST_BODY = {"domain": "example.com", "issuer": "test"}

@@ -17,7 +17,7 @@ from acme_manager.errors import IssuerUnavailable
 from tests.fakes.ca import MemoryCa
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.served import open_server
+from tests.unit.api.socket_server import open_server
 from tests.unit.services.imports.buyer import Buyer, open_buyer
 
 COMMON = CommonConfig(revoke_by_default=True)

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, NOW, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, NOW, certificate_params
 
 ID = CertificateId("alice", "test", "example.com")
 URL = "/api/v1/certificate/test/example.com"

@@ -15,8 +15,8 @@ from cryptography.x509.oid import NameOID
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, RateLimited
-from tests.unit.api.world import open_api
-from tests.unit.services.world import MovableClock
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import MovableClock
 
 PATH = "/api/v1/certificate"
 REQUEST_BODY = {"domain": "example.com", "issuer": "test"}

@@ -16,8 +16,8 @@ from acme_manager.domain.certificates.certificate import Certificate, certificat
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import format_go_time
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import NOW
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import NOW
 
 PATH = "/api/v1/certificate/metadata"
 

@@ -10,8 +10,8 @@ import trio
 
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.services.certificates.actions import SERVER_CALLER
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import certificate_params
 from tests.unit.web.browser import administrator
 
 HOST = "acme.example.com"

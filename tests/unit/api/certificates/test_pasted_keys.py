@@ -17,7 +17,7 @@ from acme_manager.domain.text.sanitize import contains_private_key
 from acme_manager.http_server.openapi import PUBLISHED_SCHEMA_NAMES, build_openapi_document
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.certificates.node_data import dump_node_data
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
 from tests.unit.services.certificates.first_release import first_release
 from tests.unit.web.browser import owner
 

@@ -4,8 +4,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from tests.fakes.dns import MemoryLookup
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, Buyer, open_buyer
-from tests.unit.services.world import ALICE, certificate_params
 
 CHECK = "certificate/renew/check"
 

@@ -11,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import NOW, MovableClock
 
 DAY = timedelta(days=1)
 SHOP, MAIL = "shop.example", "mail.example"

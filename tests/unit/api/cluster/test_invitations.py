@@ -6,8 +6,8 @@ from datetime import timedelta
 
 from acme_manager.storage.keys import INVITATION
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import open_api
-from tests.unit.services.world import MovableClock
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import MovableClock
 
 ID, OTHER = "1" * 32, "2" * 32
 

@@ -6,8 +6,8 @@ import attrs
 import pytest
 
 from acme_manager.config.ui import UiConfig
+from tests.unit.api.harness import open_api
 from tests.unit.api.hosts.event_streams import set_members
-from tests.unit.api.world import open_api
 
 LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
 

@@ -5,9 +5,9 @@ from trio.testing import MockClock
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.errors import NoQuorum, StorageUnavailable, WrongStorage
-from tests.unit.api.served import Follower
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params, token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import Follower
+from tests.unit.services.harness import ALICE, certificate_params, token_params
 
 PATH = "/api/v1/operations/resync"
 

@@ -10,9 +10,9 @@ import pytest
 from acme_manager.errors import ClusterNotReady, Conflict, NoQuorum, WrongStorage
 from acme_manager.services.runtime.readiness import NodeHealthChecker, check_cluster_readiness, describe_cluster_health
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.served import Follower, open_server
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, NOW
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import Follower, open_server
+from tests.unit.services.harness import ALICE, NOW
 
 JSON = {"Accept": "application/json"}
 

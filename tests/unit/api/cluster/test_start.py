@@ -11,9 +11,9 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from acme_manager.http_server.requests.request import HOP_HEADER
 from acme_manager.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
-from tests.unit.api.served import Follower, open_server
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import FixedClock, certificate_params, open_world, token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import Follower, open_server
+from tests.unit.services.harness import FixedClock, certificate_params, open_world, token_params
 
 METADATA = "/api/v1/certificate/metadata"
 

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
 from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 
 
 async def test_health_is_constant() -> None:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.errors import StorageUnavailable
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 
 
 async def test_admin_sees_last_run_of_each_worker() -> None:

@@ -14,9 +14,9 @@ import trio
 from acme_manager.domain.hosts.event_stream import parse_stream_line
 from acme_manager.util.concurrency import run_in_background
 from tests.simulation.full_stack.network import API_PORT, HttpTransport, Network, call_asgi_app
+from tests.unit.api.harness import Api, open_api
 from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 NODE_HOST = "192.0.2.1"
 LIST = "/api/v1/certificate/metadata"

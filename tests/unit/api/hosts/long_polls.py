@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 
 EVENTS = "/api/v1/events"
 EMPTY_LIST_DIGEST = compute_certificates_digest([])

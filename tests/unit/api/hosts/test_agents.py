@@ -7,9 +7,9 @@ import pytest
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.preflight.validation import check_certificate_name
-from tests.unit.api.served import Follower
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.api.socket_server import Follower
+from tests.unit.services.harness import ALICE, certificate_params
 
 REPORT, HOSTS = "/api/v1/certificate/report", "/api/v1/certificate/reports"
 WHERE = f"{HOSTS}?issuer=test&domain=example.com"

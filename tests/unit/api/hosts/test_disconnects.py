@@ -8,8 +8,8 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.services.agent_streams.disconnects import DisconnectDetector
 from acme_manager.util.concurrency import run_in_background
+from tests.unit.api.harness import ADMIN
 from tests.unit.api.hosts.event_streams import open_node
-from tests.unit.api.world import ADMIN
 
 CONNECTED = ("ok", False, [])
 DISCONNECTED = ("attention", True, [get_runbook_entry("disconnected").format_title("web")])

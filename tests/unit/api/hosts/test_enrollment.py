@@ -16,9 +16,9 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, MovableClock, certificate_params
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params
 
 HOST = "/api/v1/invitation/host"
 

@@ -19,9 +19,9 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.http_server.listener.capacity import ConnectionLimits
 from acme_manager.services.activity.long_poll import CertificateLongPoll
+from tests.unit.api.harness import open_api
 from tests.unit.api.hosts.event_streams import LIST, open_node, set_members
 from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, store_certificate
-from tests.unit.api.world import open_api
 
 
 async def test_idle_stream_has_heartbeats_until_its_time_is_over(autojump_clock):

@@ -12,10 +12,10 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import compute_certificates_digest
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
+from tests.unit.api.harness import open_api
 from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, store_certificate
-from tests.unit.api.served import SOON, open_server
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.socket_server import SOON, open_server
+from tests.unit.services.harness import ALICE, certificate_params
 
 
 async def test_poll_without_digest_returns_current_state_immediately() -> None:

@@ -6,8 +6,8 @@ import pytest
 
 from acme_manager import build
 from acme_manager.build import AgentPackageRepository
-from tests.unit.api.served import open_server
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import open_server
 
 DEB = "acme-manager-client_0.1.0+1335.g5ec7e1c8_amd64.deb"
 

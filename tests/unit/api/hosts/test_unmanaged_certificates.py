@@ -7,9 +7,9 @@ from datetime import timedelta
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.hosts.host_report import AgentHostReport, UnmanagedCertificate
 from acme_manager.domain.times import format_rfc3339
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.services.harness import NOW, MovableClock
 
 
 async def list_hosts_needing_attention(api):

@@ -7,7 +7,7 @@ from typing import Any
 
 from cryptography import x509
 
-from tests.unit.api.world import ADMIN, Api
+from tests.unit.api.harness import ADMIN, Api
 
 
 async def call(api: Api, method: str, path: str, headers: Mapping[str, str] = ADMIN, **options: Any) -> Any:

@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from acme_manager.domain.access.token import Scope
+from tests.unit.api.harness import ADMIN, Api, open_api
 from tests.unit.api.search.helpers import call, issue, renew, search
-from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
 OWNERS = ("alice", "bob")

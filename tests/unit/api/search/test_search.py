@@ -18,10 +18,10 @@ from acme_manager.domain.certificates.certificate import certificate_from_json
 from acme_manager.domain.text.search import parse_pasted_identifiers
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from tests.unit.api.audit.helpers import audited
+from tests.unit.api.harness import ADMIN, Api, open_api
 from tests.unit.api.search.helpers import call, find_kinds, issue, renew, search
-from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 from tests.unit.web.browser import administrator
 
 pytestmark = pytest.mark.usefixtures("patient_search")

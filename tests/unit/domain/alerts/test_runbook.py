@@ -36,7 +36,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/admin_cli/test_rejected_certificates.py",
     "unit/services/dane/test_tlsa_monitor.py",
     "unit/services/endpoints/test_checks.py",
-    "integration/test_runbook_advice.py",
+    "integration/alerts/test_runbook_advice.py",
     "integration/issuance/test_identity_scan.py",
     "integration/issuance/test_revocation_survives_restore.py",
 )

@@ -23,7 +23,7 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_report,
 )
 from acme_manager.errors import InvalidRequest
-from tests.laws.strategies import examples
+from tests.property.strategies import examples
 
 SERVED = ServedCertificateProbe(
     ok=False, why="shows another", serial="03", fingerprint="b" * 64, at="2026-11-24T12:00:02Z"

@@ -13,7 +13,7 @@ from acme_manager.config.schema import parse_section
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.errors import InvalidRequest
-from tests.unit.services.world import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 
 both_names = pytest.mark.parametrize("name", ["builtin", "kvring"])
 

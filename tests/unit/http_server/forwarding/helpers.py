@@ -8,7 +8,7 @@ import trio
 
 from acme_manager.http_server.forwarding.forward import open_leader_forwarder
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from tests.unit.api.served import SOON, Follower
+from tests.unit.api.socket_server import SOON, Follower
 
 
 class FollowerWithLeaderCertificate(Follower):

@@ -36,9 +36,9 @@ from acme_manager.http_server.forwarding.forward import FORWARDER_EXTENSION, For
 from acme_manager.http_server.forwarding.leader_client import send_to_leader
 from acme_manager.http_server.requests.request import BEARER_CHALLENGE
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from tests.parts.tls import authority, self_signed, server_files
-from tests.unit.api.served import SOON, Follower, Recorder, Server, open_server, serving
-from tests.unit.api.world import ADMIN, open_api
+from tests.support.tls import authority, self_signed, server_files
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import SOON, Follower, Recorder, Server, open_server, serving
 
 BODY = {"domain": "a.example", "issuer": "test"}
 QUICK = 0.3  # seconds; the limit under test

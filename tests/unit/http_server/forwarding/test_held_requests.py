@@ -15,7 +15,7 @@ from acme_manager.errors import NotLeader, Unavailable
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, LeaderForwarder
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.util.pauses import PauseDetector
-from tests.unit.api.served import Follower
+from tests.unit.api.socket_server import Follower
 
 LEADER_URL = "http://127.0.0.1:1"
 TIMEOUTS = ForwardingTimeouts(leader_election=2, max_hold=5, takeover_poll=0.1)

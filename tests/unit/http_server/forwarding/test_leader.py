@@ -13,8 +13,8 @@ from acme_manager.http_server.forwarding.forward import open_leader_forwarder
 from acme_manager.http_server.tls import contexts as api_tls
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.single_node import SingleNode
-from tests.parts.tls import self_signed, server_files
-from tests.unit.api.served import Follower, Recorder, serving
+from tests.support.tls import self_signed, server_files
+from tests.unit.api.socket_server import Follower, Recorder, serving
 from tests.unit.http_server.forwarding.helpers import FollowerWithLeaderCertificate, check_forwarding, eventually
 
 

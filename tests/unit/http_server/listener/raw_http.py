@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import trio
 import trio.testing
 
-from tests.unit.api.served import SOON
+from tests.unit.api.socket_server import SOON
 
 HEALTH = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n"
 SHORT_TIMEOUT_SECONDS = 0.3  # seconds; the limit under test

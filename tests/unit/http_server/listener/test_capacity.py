@@ -12,8 +12,8 @@ import trio
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import compute_certificates_digest
 from acme_manager.http_server.listener.capacity import ConnectionLimits
-from tests.unit.api.served import SOON, Server, open_server
-from tests.unit.api.world import ADMIN
+from tests.unit.api.harness import ADMIN
+from tests.unit.api.socket_server import SOON, Server, open_server
 from tests.unit.http_server.listener.raw_http import HEALTH, build_request_head, closed_by_server, read_head
 
 SMALL = ConnectionLimits(max_connections=12, spare_connections=2, max_requests=8, max_requests_per_owner=5)

@@ -21,8 +21,8 @@ from acme_manager.http_server.forwarding.forward import HOP_REFUSED
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.http_server.requests.request import HOP_HEADER
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from tests.unit.api.served import SOON, Serving, open_server, serving
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import SOON, Serving, open_server, serving
 from tests.unit.http_server.listener.raw_http import HEALTH, SHORT_TIMEOUT_SECONDS, closed_by_server, read_head
 
 PAGE = {"Accept": "text/html,*/*;q=0.8"}

@@ -18,9 +18,9 @@ from acme_manager.config.model import Flags
 from acme_manager.http_server.app import ShieldedResponseConnection
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.net.tls import create_unverified_tls_context
-from tests.parts.loop_iterations import count_loop_iterations
-from tests.parts.tls import server_files
-from tests.unit.api.served import SOON, serving
+from tests.support.loop_iterations import count_loop_iterations
+from tests.support.tls import server_files
+from tests.unit.api.socket_server import SOON, serving
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 

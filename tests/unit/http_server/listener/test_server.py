@@ -30,9 +30,9 @@ from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.util.sockets import open_listeners
 from tests.integration.site import eventually
-from tests.parts.program import free_port
-from tests.unit.api.served import SOON, open_server, reject_challenge_lookup, serving
-from tests.unit.api.world import ADMIN, open_api
+from tests.support.program import free_port
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import SOON, open_server, reject_challenge_lookup, serving
 from tests.unit.http_server.listener.raw_http import HEALTH, SHORT_TIMEOUT_SECONDS, closed_by_server, read_head
 
 AMBIGUOUS_LENGTH_REQUESTS = (  # parsers may disagree on where these requests end

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.token import hash_secret
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 
 KEY = "correct horse, battery: stäple"
 

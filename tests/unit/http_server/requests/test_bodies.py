@@ -16,7 +16,7 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.bodies import decode_json_body
 from acme_manager.util import concurrency
-from tests.unit.services.world import open_world, token_params
+from tests.unit.services.harness import open_world, token_params
 
 
 @pytest.mark.parametrize(

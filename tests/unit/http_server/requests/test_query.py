@@ -17,7 +17,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.openapi import build_openapi_document
 from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, VALUE_REQUIRED, describe_choices, parse_query
 from tests.unit.access.caller import Caller
-from tests.unit.access.scene import DOMAIN, HOST, open_scene
+from tests.unit.access.harness import DOMAIN, HOST, open_scene
 
 PACKAGE = Path(acme_manager.__file__).parent
 

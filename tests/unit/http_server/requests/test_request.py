@@ -16,8 +16,8 @@ from acme_manager.config.api_key_rotation import ApiKeyReplacement
 from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
 from acme_manager.domain.times import to_unix_milliseconds
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import token_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import token_params
 
 LIST = "/api/v1/token"
 

@@ -10,7 +10,7 @@ import trio
 from acme_manager import errors
 from acme_manager.errors import AcmeProblemDocument
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS, PROBLEM_KINDS
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 
 PATH = "/api/v1/certificate/test/example.com"
 _MALFORMED = AcmeProblemDocument("urn:ietf:params:acme:error:malformed", "no such name")

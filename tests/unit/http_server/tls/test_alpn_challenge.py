@@ -18,9 +18,9 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.services.issuers.solvers import make_validation_certificate, sni_name_for_identifier
-from tests.parts.program import free_port
-from tests.unit.api.served import SOON, Serving, serving
-from tests.unit.api.world import open_api
+from tests.support.program import free_port
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import SOON, Serving, serving
 
 NAME = "www.example.com"
 ANSWER = "token.thumbprint"

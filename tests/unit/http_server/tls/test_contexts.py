@@ -23,8 +23,8 @@ from acme_manager.http_server.forwarding.forward import open_leader_forwarder
 from acme_manager.http_server.tls import contexts as api_tls
 from acme_manager.http_server.tls.contexts import ServerTlsManager, perform_in_memory_handshake
 from tests.fakes.single_node import SingleNode
-from tests.parts.tls import self_signed
-from tests.unit.api.served import Recorder, serving
+from tests.support.tls import self_signed
+from tests.unit.api.socket_server import Recorder, serving
 from tests.unit.http_server.forwarding.helpers import FollowerWithLeaderCertificate, check_forwarding, eventually
 from tests.unit.http_server.tls.server_certificates import Time, issue_server_certificate
 

@@ -14,11 +14,11 @@ from acme_manager.http_server.endpoint import TLS_EXTENSION
 from acme_manager.http_server.tls.certificate_order import TlsStatusMonitor
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.http_server.tls.server_certificates import issue_server_certificate
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.world import World, open_world
+from tests.unit.services.harness import World, open_world
 
 ON = TlsConfig(secret=bytes(32))
 

@@ -28,7 +28,7 @@ from acme_manager.ring.shared_map.entries import (
 )
 from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS, ReplicatedMap
 from acme_manager.ring.types import BadPacket
-from tests.parts.copies import everything, filled, write
+from tests.support.map_replicas import everything, filled, write
 
 DAY = TOMBSTONE_TTL_SECONDS
 

@@ -39,7 +39,7 @@ from acme_manager.ring.shared_map.sync import (
     summarize_map,
 )
 from acme_manager.ring.types import BadPacket
-from tests.parts.copies import assert_equal, everything, filled, sync, write
+from tests.support.map_replicas import assert_equal, everything, filled, sync, write
 
 DAY = TOMBSTONE_TTL_SECONDS
 

@@ -16,7 +16,7 @@ from acme_manager.ring.election.fence import FenceRecord
 from acme_manager.ring.fence_store import FenceWriteOutcome
 from acme_manager.ring.storage_guard.identity import StorageIdentity
 from tests.fakes.fences import MemoryFence
-from tests.unit.ring.world import World, restart, until, virtually
+from tests.unit.ring.harness import World, restart, until, virtually
 
 SOON = 10.0
 NOTICED = 60.0

@@ -20,7 +20,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params, open_world
 
 NAME = "api.pay.example"
 PROTECTING = Team(guards=("*.pay.example",))

@@ -18,7 +18,7 @@ from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.services.access.sessions import RevokedSessions
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, make_partial_deps, settings_with
+from tests.unit.services.harness import NOW, MovableClock, make_partial_deps, settings_with
 
 SESSION = LoginSession(id="one", proof=LoginMethod.API_KEY, ground="x", name="root", ends=NOW + timedelta(hours=12))
 ANOTHER = replace(SESSION, id="another")

@@ -18,9 +18,9 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import IssuanceFailed, NameNotAllowed
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.acme_server.harness import open_acme_test_server
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_world
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 

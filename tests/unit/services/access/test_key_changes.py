@@ -6,7 +6,7 @@ from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.services.world import open_world
+from tests.unit.services.harness import open_world
 
 ANNA, BOB = ApiKey(hash="1" * 64, purpose="Anna, laptop"), ApiKey(hash="2" * 64, purpose="Bob, phone")
 

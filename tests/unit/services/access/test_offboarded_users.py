@@ -4,7 +4,7 @@ import pytest
 
 from acme_manager.services.access.offboarded_users import OFFBOARDINGS
 from acme_manager.services.collections.offline import OfflineCollection
-from tests.unit.services.world import MovableClock, open_world
+from tests.unit.services.harness import MovableClock, open_world
 
 
 @pytest.mark.parametrize("is_readmitted", [False, True])

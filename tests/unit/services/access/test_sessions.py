@@ -37,7 +37,7 @@ from acme_manager.storage.keys import SESSION_KEY
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, NOW, MovableClock, make_partial_deps, settings_with
+from tests.unit.services.harness import ALICE, NOW, MovableClock, make_partial_deps, settings_with
 
 KEY = SESSION_KEY.build_path("certificates")
 GROUND_OF_LAST_RELEASE = "e3d24ee5ae7ee2d16d8ae1331bbe534e"  # of logins by the provider in the test that uses it

@@ -15,7 +15,7 @@ from acme_manager.services.certificates.queued_requests import QUEUED_REQUESTS
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 TIME = "2026-01-01T00:00:00Z"
 APPROVAL = {"owner": "shop", "issuer": "test", "name": "pay.example", "teams": ["pay"], "requested_at": 1}

@@ -17,7 +17,7 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params, open_world, token_params
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, orders_a_week=3)

@@ -16,7 +16,7 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.errors import NotAuthenticated, StorageDenied, StorageUnavailable, TokenNotFound
 from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, World, open_world, token_params
+from tests.unit.services.harness import MovableClock, World, open_world, token_params
 
 
 @attrs.frozen

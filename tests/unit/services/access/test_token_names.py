@@ -11,7 +11,7 @@ from acme_manager.domain.access.token import estimate_renewal_period, token_from
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import Conflict, InvalidRequest
-from tests.unit.services.world import open_world, token_params
+from tests.unit.services.harness import open_world, token_params
 
 
 async def rename(world, token, name):

@@ -10,7 +10,7 @@ import trio
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import Conflict
 from acme_manager.services.access import token_quota
-from tests.unit.services.world import open_world, token_params
+from tests.unit.services.harness import open_world, token_params
 
 NAMES = ("a.example", "b.example", "c.example")
 

@@ -13,7 +13,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, Stor
 from acme_manager.services.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.world import NOW, MovableClock, World, open_world, token_params
+from tests.unit.services.harness import NOW, MovableClock, World, open_world, token_params
 
 DAY = timedelta(days=1)
 RENEWABLE = token_params(duration="90d", renewable_for="1y")

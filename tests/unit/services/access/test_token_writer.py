@@ -13,7 +13,7 @@ import trio.testing
 
 from acme_manager.domain.access.token import Token, token_to_storage_record
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, OutcomeUnknown, StorageUnavailable
-from tests.unit.services.world import World, open_world, token_params
+from tests.unit.services.harness import World, open_world, token_params
 
 BUSY = StorageUnavailable("busy")
 

@@ -13,7 +13,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from tests.fakes.clock import elapsed
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, World, open_world, token_params
+from tests.unit.services.harness import MovableClock, World, open_world, token_params
 
 
 async def test_new_token_grants_its_scopes_and_is_stored_without_its_secret() -> None:

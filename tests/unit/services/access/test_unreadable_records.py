@@ -11,9 +11,9 @@ from acme_manager.services.certificate_store.revocation_facts import COMPROMISED
 from acme_manager.services.collections.synchronizer import LoadStatus
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
-from tests.unit.acme_server.world import csr_for, open_acme_test_server
+from tests.unit.acme_server.harness import csr_for, open_acme_test_server
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
-from tests.unit.services.world import ALICE, certificate_params, open_world
 
 
 async def store_damaged_record(world, path):

@@ -17,7 +17,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.world import ALICE, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_world
 
 ID = CertificateId("alice", "test", "example.com")
 NS = DnsServer("192.0.2.1", 53, "ns1.example.com")

@@ -17,7 +17,7 @@ from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, RE
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import ALICE, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_world
 
 ID = CertificateId("alice", "test", "example.com")
 LABELS = ("test", "alice", "example.com", "")

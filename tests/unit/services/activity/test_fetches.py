@@ -15,7 +15,7 @@ from acme_manager.services.activity.fetches import USAGE, CertificateFetchLog
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, make_partial_deps, settings_with
+from tests.unit.services.harness import NOW, MovableClock, make_partial_deps, settings_with
 
 WEB = CertificateId("alice", name="web")
 

@@ -17,7 +17,7 @@ from acme_manager.services.activity.host_changes import HostChanges
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, make_partial_deps, settings_with
+from tests.unit.services.harness import MovableClock, make_partial_deps, settings_with
 
 REPORT = AgentHostReport(
     host="web1", version="1", certificates=(InstalledCertificate(issuer="le", domain="a.example"),)

@@ -23,7 +23,7 @@ from acme_manager.services.activity.deployment_totals import HostDeploymentCount
 from acme_manager.services.activity.host_report_record import encode_host_report
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import MovableClock, make_host_registry
+from tests.unit.services.harness import MovableClock, make_host_registry
 
 ID = CertificateId("alice", "le", "a.example")
 NEW = Certificate(owner="alice", issuer="le", domain="a.example", fingerprint="new")

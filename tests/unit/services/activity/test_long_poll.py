@@ -20,8 +20,8 @@ from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util import concurrency
 from tests.fakes.single_node import SingleNode
-from tests.parts.loop_iterations import count_loop_iterations
-from tests.unit.services.world import NOW, FixedClock
+from tests.support.loop_iterations import count_loop_iterations
+from tests.unit.services.harness import NOW, FixedClock
 
 ALICE = Token(id="t1", token_hash="x", username="alice", scope=())
 NOTHING = compute_certificates_digest([])

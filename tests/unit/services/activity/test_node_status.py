@@ -13,7 +13,7 @@ from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import open_world
+from tests.unit.services.harness import open_world
 
 
 class Busy(SingleNode):

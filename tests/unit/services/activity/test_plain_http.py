@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 
 def on(cluster: SingleNode, clock: MovableClock) -> PlainHttpMonitor:

@@ -18,9 +18,9 @@ from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.parts.program import PATIENCE
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, FixedClock
+from tests.support.program import PATIENCE
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, FixedClock
 
 
 class Growing(SingleNode):

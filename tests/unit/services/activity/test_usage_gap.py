@@ -9,7 +9,7 @@ import trio.testing
 from acme_manager.services.impact.model import ImpactAction
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_world, token_params
 
 RECORDS = "certificates/.acme-manager"
 

@@ -11,7 +11,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.services.runtime.background_tasks import WorkerRun, WorkerRunTracker
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import Seat, SingleNode
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.services.harness import NOW, MovableClock
 
 HOUR = 3600.0
 

@@ -24,13 +24,13 @@ from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import HookFailed, IssuerUnavailable, StorageUnavailable
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.hierarchy import to_pem
+from tests.unit.api.harness import Api, open_api
 from tests.unit.api.issuer_settings import CA, DNS, send
-from tests.unit.api.world import Api, open_api
 from tests.unit.services.alerts.viewers import compute_active_alerts
 from tests.unit.services.endpoints.monitoring import INTERMEDIATE, SHOP, open_monitor
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.services.limits.nodes import pause_new_orders
-from tests.unit.services.notifications.scene import Ring
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
+from tests.unit.services.notifications.harness import Ring
 
 DAY = timedelta(days=1)
 

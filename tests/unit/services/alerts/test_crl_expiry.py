@@ -15,7 +15,7 @@ from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.services.activity.host_report_record import decode_host_report, encode_host_report
 from acme_manager.services.alerts.notified_alerts import select_notified_alerts
 from tests.unit.api.cluster.forecasts import api, clock, forecast, read_days_until_outage
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import administrator
 
 __all__ = ["api", "clock"]

@@ -31,15 +31,15 @@ from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.catalogue import catalogue, health_index
 from acme_manager.services.catalogue.host_problems import HostFacts
-from tests.parts.admin_cli import run_cli
+from tests.support.admin_cli import run_cli
 from tests.unit.api.cluster.forecasts import issued
-from tests.unit.api.served import serving
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.api.socket_server import serving
 from tests.unit.domain.discovery.samples import make_certificate
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.discovery.reports import build_report
-from tests.unit.services.notifications.scene import Ring
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
+from tests.unit.services.notifications.harness import Ring
 from tests.unit.web.browser import Browser, administrator
 from tests.unit.web.overview.public_read import enable_public_read
 

@@ -19,7 +19,7 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.times import to_unix_milliseconds
 from tests.unit.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
-from tests.unit.services.cataloguing import DAY, CatalogueSetup, certificate, open_catalogue
+from tests.unit.services.catalogue.harness import DAY, CatalogueSetup, certificate, open_catalogue
 
 CERTIFICATES = [certificate(f"{name}.example") for name in "abc"]
 

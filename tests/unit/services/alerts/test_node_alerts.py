@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from acme_manager.domain.problems.problem import Blockage, Fix, Problem, Symptoms
 from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.services.alerts import system
+from tests.unit.services.harness import NOW
+from tests.unit.services.notifications.harness import make_dispatcher, scene
 from tests.unit.services.notifications.incident import publish_certificate
-from tests.unit.services.notifications.scene import make_dispatcher, scene
 from tests.unit.services.notifications.site import ADMINISTRATORS, open_site
-from tests.unit.services.world import NOW
 
 PROBLEM = Problem(key="restart", code="restart")
 FAILURE_TITLE = "Alerts about a node may be missing"

@@ -22,9 +22,9 @@ from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.alerts import rules
 from acme_manager.services.alerts.rule import Effect, Rule
 from tests.unit.api.issuer_settings import DNS, send
+from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.incident import publish_certificate, start_incident
 from tests.unit.services.notifications.site import ADMINISTRATORS, Site, open_site
-from tests.unit.services.world import NOW
 from tests.unit.web.overview.public_read import enable_public_read
 
 PROBLEM = Problem(key="secret-key", code="backup", reason="secret-reason")

@@ -19,8 +19,8 @@ from acme_manager.storage.vault import count_json_strings
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.audit.planting import plant_entry
-from tests.unit.services.world import MovableClock, audit_on
+from tests.unit.services.audit.sample_entries import plant_entry
+from tests.unit.services.harness import MovableClock, audit_on
 
 FOLDER = "certificates/.acme-manager/audit"
 

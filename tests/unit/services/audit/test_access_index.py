@@ -25,7 +25,7 @@ from acme_manager.services.audit import access_index
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.audit.nodes import FOLDER, AuditStorage, copy_of, leader, node
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 INDEX = f"{FOLDER}-access-index"
 DAY_MS = 86_400_000

@@ -23,7 +23,7 @@ from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.services.audit.segments import AuditSegmentStore
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.audit.nodes import FOLDER, AuditNode, AuditStorage, copy_of, files, leader, node
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 GAP = "2026-11-24T12:00:00Z/2026-11-24T12:00:00Z"
 

@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.domain.audit.subjects import build_requested_subject
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
-from tests.unit.services.world import ALICE, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, World, certificate_params, open_world, token_params
 
 
 def _get_owner(world: World, action: str, target: str) -> str:

@@ -25,7 +25,7 @@ from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 from tests.unit.services.backup.helpers import START, STORAGE_PREFIXES, create_backup_bytes, read, restore
 
 THERE = {"certificate_prefix": "acme/certs", "token_prefix": "acme/t"}

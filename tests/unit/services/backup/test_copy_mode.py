@@ -14,9 +14,9 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import BackupInvalid, ConfigInvalid, Conflict
 from acme_manager.util.concurrency import run_in_background
 from acme_manager.workers.leader import register_leader_term
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.cli.backup_commands import CONFIG, IDENTITY, create_storage
-from tests.unit.ring.world import restart, until, virtually
+from tests.unit.ring.harness import restart, until, virtually
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 
 TEST_COPY = CommonConfig(test_copy=True)

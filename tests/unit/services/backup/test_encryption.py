@@ -24,7 +24,7 @@ from acme_manager.services.backup.encryption import (
     parse_private_keys,
     parse_recipient_key,
 )
-from tests.parts.program import PATIENCE
+from tests.support.program import PATIENCE
 
 PROTECTED = (Path(__file__).parents[3] / "data" / "backup-key.age").read_bytes()
 TEXT = pyrage.passphrase.decrypt(PROTECTED, "pass word")

@@ -39,10 +39,10 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.bulk_operations.harness import open_operating
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.operating import open_operating
-from tests.unit.services.renewing import DAY, HOUR
-from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, with_limits
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, with_limits
+from tests.unit.services.renewal.harness import DAY, HOUR
 
 FROZEN = CommonConfig(renewal_freezes=("nov-dec",))
 

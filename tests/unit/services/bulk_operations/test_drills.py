@@ -19,8 +19,8 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.bulk_operations.drills import sample_certificates_for_drill
-from tests.unit.services.operating import Operating, open_operating
-from tests.unit.services.renewing import DAY, HOUR
+from tests.unit.services.bulk_operations.harness import Operating, open_operating
+from tests.unit.services.renewal.harness import DAY, HOUR
 
 HOSTS = 10
 

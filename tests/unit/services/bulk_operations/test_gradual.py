@@ -16,10 +16,10 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from tests.fakes.single_node import SingleNode
+from tests.unit.services.bulk_operations.harness import Operating, open_operating
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.operating import Operating, open_operating
-from tests.unit.services.renewing import DAY
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.services.renewal.harness import DAY
 
 OLD = "ec384"
 GRADUAL_PARAMS = {"key_types": (OLD,), "new_key_type": "EC256", "days": 1}

@@ -24,10 +24,10 @@ from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.operating import open_operating
+from tests.unit.services.bulk_operations.harness import open_operating
+from tests.unit.services.harness import ALICE, certificate_params, open_world, settings_with, unreachable_dns
 from tests.unit.services.orders.fallback_ca import failing, second_ca
-from tests.unit.services.renewing import DAY
-from tests.unit.services.world import ALICE, certificate_params, open_world, settings_with, unreachable_dns
+from tests.unit.services.renewal.harness import DAY
 
 FIRST = CertificateId("alice", "test", "0.example")
 

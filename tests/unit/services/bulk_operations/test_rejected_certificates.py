@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from acme_manager.errors import CertificateRejected
-from tests.unit.services.operating import open_operating
+from tests.unit.services.bulk_operations.harness import open_operating
 
 
 async def test_bulk_replacement_keeps_and_does_not_revoke_the_old_certificate(autojump_clock):

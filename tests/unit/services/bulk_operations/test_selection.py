@@ -13,8 +13,8 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.services.bulk_operations import selection
-from tests.unit.services.operating import open_operating
-from tests.unit.services.world import ALICE
+from tests.unit.services.bulk_operations.harness import open_operating
+from tests.unit.services.harness import ALICE
 
 
 @pytest.mark.parametrize("kind", ["revoke", "replace"])

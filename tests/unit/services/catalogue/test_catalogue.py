@@ -20,8 +20,8 @@ from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCe
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.catalogue.row import ROWS_PER_BATCH, SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery
-from tests.unit.services.cataloguing import DAY, LE, CatalogueSetup, certificate, open_catalogue
-from tests.unit.services.world import NOW
+from tests.unit.services.catalogue.harness import DAY, LE, CatalogueSetup, certificate, open_catalogue
+from tests.unit.services.harness import NOW
 
 HOUR = timedelta(hours=1)
 FINE, OTHERS = certificate("fine.example"), certificate("b.example", "bob", issuer="other")

@@ -23,7 +23,7 @@ from acme_manager.services.catalogue.certificate_metrics import CertificateMetri
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import NOW, MovableClock, make_host_registry, settings_with
+from tests.unit.services.harness import NOW, MovableClock, make_host_registry, settings_with
 
 Samples = dict[str, list[tuple[dict[str, str], float]]]
 

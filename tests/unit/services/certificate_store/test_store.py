@@ -12,7 +12,7 @@ from acme_manager.domain.certificates.certificate import CertificateId, StoredCe
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.certificate_store.store import CertificateStore
-from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, MovableClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 
 FIRST_RELEASE = json.loads((Path(__file__).parents[3] / "data" / "pasted-keys.json").read_text())
 

@@ -1,7 +1,7 @@
 """Finishes the interrupted certificate requests of a test world."""
 
 from acme_manager.services.certificates.wiring import finish_interrupted_requests
-from tests.unit.services.world import World
+from tests.unit.services.harness import World
 
 
 async def finish_requests(world: World) -> None:

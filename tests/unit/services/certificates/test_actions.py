@@ -45,9 +45,9 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import make_request
+from tests.unit.issuance.harness import make_request
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world, preflight
+from tests.unit.services.harness import ALICE, NOW, FixedClock, World, certificate_params, open_world, preflight
 
 KEY = "certificates/alice/test/example.com"
 ORDERS = "certificates/.acme-manager/orders"

@@ -30,7 +30,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.backup.helpers import STORAGE_PREFIXES, create_backup_bytes, restore
 from tests.unit.services.certificates.helpers import read_page
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
 
 TOKENS = {owner: attrs.evolve(ALICE, id=f"t-{owner}", username=owner) for owner in ("alice", "bob")}
 IDS = [CertificateId(owner, name=name) for owner in TOKENS for name in ("www", "mail")]

@@ -9,7 +9,7 @@ import pytest
 from acme_manager.config.model import Flags
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import csr_for, read_page
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_world
 
 
 async def test_page_reads_only_its_own_entries(monkeypatch):

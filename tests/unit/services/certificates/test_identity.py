@@ -12,7 +12,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.certificate_store.archive import compute_deletion_id
 from acme_manager.services.certificate_store.shared_names import find_shared_names
-from tests.unit.services.world import ALICE, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, World, certificate_params, open_world
 
 WWW = CertificateId("alice", name="www")
 BLOG = attrs.evolve(ALICE, domains=("blog.example",), limits_reading=True)

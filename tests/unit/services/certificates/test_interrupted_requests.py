@@ -15,8 +15,8 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import read_page
 from tests.unit.services.certificates.interrupted_requests import finish_requests
+from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world, token_params
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world, token_params
 
 WWW = CertificateId("alice", name="www")
 MAIL = CertificateId("alice", name="mail")

@@ -28,7 +28,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.failover import Deployment, MapContent, copy_map, lead
-from tests.unit.services.world import ALICE, World, certificate_params
+from tests.unit.services.harness import ALICE, World, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 SECRET_PATH = f"certificates/{EXAMPLE.key}"

@@ -22,7 +22,7 @@ from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.certificates.first_release import FIRST_RELEASE, CountingStorage, first_release
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, World, certificate_params, open_world
 
 WEB, OLD, MADE = (CertificateId("alice", "test", f"{name}.example.com") for name in ("web", "old", "made"))
 

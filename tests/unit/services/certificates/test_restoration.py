@@ -10,6 +10,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, NameNotAllowed, StorageDenied
 from acme_manager.services.certificates.deletion import PendingDeletion
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_world
 from tests.unit.services.revocation.samples import (
     EXAMPLE,
     KEY,
@@ -18,7 +19,6 @@ from tests.unit.services.revocation.samples import (
     list_valid_versions,
     unrevoked,
 )
-from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))
 WILDCARD_TOKEN = attrs.evolve(ALICE, id="t-looks", domains=("*example.com",))

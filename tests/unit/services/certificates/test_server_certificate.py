@@ -8,7 +8,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.world import certificate_params, open_world
+from tests.unit.services.harness import certificate_params, open_world
 
 HOUR = 3600.0
 

@@ -9,7 +9,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.preflight.validation import check_certificate_name, check_spiffe_ids
-from tests.unit.services.world import ALICE, certificate_params, open_world, preflight
+from tests.unit.services.harness import ALICE, certificate_params, open_world, preflight
 
 FIRST = "spiffe://example.com/a"
 SECOND = "spiffe://example.com/b"

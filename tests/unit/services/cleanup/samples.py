@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.cleaning import WEB, put
-from tests.unit.services.world import MovableClock
+from tests.unit.services.cleanup.harness import WEB, put
+from tests.unit.services.harness import MovableClock
 
 
 async def build_sample_storage(*values: dict[str, object], key: str = WEB) -> MemoryStorage:

@@ -6,9 +6,9 @@ from datetime import timedelta
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.services.cleaning import open_cleaning
+from tests.unit.services.cleanup.harness import open_cleaning
+from tests.unit.services.harness import ALICE, NOW, certificate_params
 from tests.unit.services.revocation.boulder import Boulder
-from tests.unit.services.world import ALICE, NOW, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 PATH = "certificates/alice/test/example.com"

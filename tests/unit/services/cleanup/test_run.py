@@ -19,9 +19,9 @@ from acme_manager.ports.storage import SecretVersionInfo, VersionedValue
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.cleaning import WEB, open_cleaning, pem, put, secret
+from tests.unit.services.cleanup.harness import WEB, open_cleaning, pem, put, secret
 from tests.unit.services.cleanup.samples import build_sample_storage
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params
 
 TOKEN_ID = "6ae1c1c4-92b9-4c3c-b0a5-6d3d1a7d0f11"
 TOKEN = f"tokens/alice/{TOKEN_ID}"

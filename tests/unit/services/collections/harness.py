@@ -17,7 +17,7 @@ from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.storage import keys
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import FixedClock, make_partial_deps, settings_with
+from tests.unit.services.harness import FixedClock, make_partial_deps, settings_with
 
 
 @attrs.frozen

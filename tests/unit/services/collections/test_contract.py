@@ -15,7 +15,7 @@ from acme_manager.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.storage.keys import OnRestore
 from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage, Node, Sample
-from tests.unit.services.world import open_world
+from tests.unit.services.harness import open_world
 
 
 class Scenario:

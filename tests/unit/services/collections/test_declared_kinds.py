@@ -15,9 +15,9 @@ from acme_manager.services.collections.declaration import ShareValues
 from acme_manager.storage import keys
 from acme_manager.storage.keys import OnRestore, list_record_kinds
 from scripts.storage_tables import load_own_stores
-from tests.parts.serialized_names import UPDATE_COMMAND, describe_class, read_snapshot
+from tests.support.serialized_names import UPDATE_COMMAND, describe_class, read_snapshot
 from tests.unit.services.collections.all_samples import SAMPLES
-from tests.unit.services.world import NOW, open_world
+from tests.unit.services.harness import NOW, open_world
 
 PACKAGE = Path(acme_manager.__file__).parent
 OWN_KINDS = [kind for store in load_own_stores().values() for kind in store.record_kinds]

@@ -18,7 +18,7 @@ from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from tests.unit.services.collections.harness import FaultyStorage, Node
 from tests.unit.services.collections.old_data import BATCH_FOLDER, RECORD_PATH, read_entries, write_old_entries
-from tests.unit.services.world import open_world
+from tests.unit.services.harness import open_world
 
 LOG_PATH = "certificates/.acme-manager/access-changes"
 EXPIRY = "4000000000000"

@@ -22,9 +22,9 @@ from acme_manager.domain.dane import (
 )
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.dns import MemoryLookup
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.util.sample_chain import INTERMEDIATE, LEAF, ROOT
 from tests.unit.web.browser import administrator, owner
 

@@ -27,9 +27,9 @@ from acme_manager.services.discovery.inventory import DiscoveryInventory
 from tests.fakes.storage import MemoryStorage
 from tests.unit.domain.discovery.samples import END, LEAF, make_certificate
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.cataloguing import certificate
+from tests.unit.services.catalogue.harness import certificate
 from tests.unit.services.discovery.reports import build_report
-from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, MovableClock, World, certificate_params, open_world, token_params
 
 PLACE = "10.0.0.{}:443"
 LATER = END + timedelta(days=90)

@@ -20,9 +20,9 @@ from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
 from tests.fakes.hierarchy import make_ca, to_pem
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 ROOT = make_ca("Root")
 INTERMEDIATE = make_ca("Intermediate", ROOT)

@@ -28,8 +28,8 @@ from acme_manager.tls_probe.starttls import TlsUnavailable
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.services.endpoints.monitoring import HANGS, INTERMEDIATE, SHOP, Monitor, issue_chain, open_monitor
+from tests.unit.services.harness import NOW
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
-from tests.unit.services.world import NOW
 
 HEALTHY = ("healthy", [])
 NOT_VERIFIED = ("not_verified", [])

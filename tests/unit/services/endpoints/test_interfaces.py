@@ -17,8 +17,8 @@ from acme_manager.agent.run import AgentRunner
 from acme_manager.agent.server.report import get_reported_host_name
 from tests.unit.admin_cli.declarative.site import Site, open_site
 from tests.unit.agent.verification.scripted_server import context, long_probe_timeout, server  # noqa: F401 a fixture
-from tests.unit.api.served import open_server
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
+from tests.unit.api.socket_server import open_server
 from tests.unit.services.endpoints.monitoring import LOOPBACK_CONFIG, SHOP, issue_chain, open_monitor
 from tests.unit.web.browser import owner
 

@@ -9,7 +9,7 @@ import pytest
 from acme_manager.domain.endpoints.state import FAILURES_BEFORE_ALERT
 from acme_manager.domain.notifications.schedule import Notification
 from tests.unit.services.endpoints.monitoring import SHOP, issue_chain, open_monitor
-from tests.unit.services.notifications.scene import make_dispatcher
+from tests.unit.services.notifications.harness import make_dispatcher
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])

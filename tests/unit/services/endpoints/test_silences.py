@@ -9,7 +9,7 @@ import pytest
 from acme_manager.services.alerts.notified_alerts import select_notified_alerts
 from tests.unit.api.audit.helpers import audited
 from tests.unit.services.endpoints.monitoring import SHOP, Monitor, issue_chain, open_monitor
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import administrator
 
 

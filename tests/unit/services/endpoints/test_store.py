@@ -15,7 +15,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.collections.harness import FaultyStorage
 from tests.unit.services.endpoints.monitoring import HANGS, SHOP, Monitor, issue_chain, open_monitor
-from tests.unit.services.world import FixedClock
+from tests.unit.services.harness import FixedClock
 from tests.unit.web.browser import administrator
 
 

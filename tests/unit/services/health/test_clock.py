@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from acme_manager.services.health.clock import ClockSkewMonitor
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.renewing import MovingClock
+from tests.unit.services.renewal.harness import MovingClock
 
 YEAR = timedelta(days=365)
 

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import CommonConfig, Flags, IssuerConfig, TlsConfig
 from acme_manager.services.health.file_expiry import CertificateFileExpiryMonitor
-from tests.unit.services.world import NOW, MovableClock, settings_with
+from tests.unit.services.harness import NOW, MovableClock, settings_with
 
 YEAR = timedelta(days=365)
 

@@ -4,8 +4,8 @@ import trio
 
 from acme_manager.services.health.isolation import IsolationMonitor
 from tests.fakes.single_node import Seat, SingleNode
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params, token_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, certificate_params, token_params
 
 
 class Follower(Seat):

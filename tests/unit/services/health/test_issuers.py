@@ -16,9 +16,9 @@ from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.util.concurrency import WakeupEvent
-from tests.unit.issuance.bench import open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa
-from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
+from tests.unit.issuance.harness import open_test_issuer
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_world
 
 
 async def test_issuers_are_checked_independently_and_concurrently(

@@ -32,7 +32,7 @@ from acme_manager.storage.login import SecretIdValidity
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.world import NOW, FixedClock, open_world, settings_with
+from tests.unit.services.harness import NOW, FixedClock, open_world, settings_with
 
 
 class Placed(SingleNode):

@@ -29,11 +29,11 @@ from acme_manager.services.impact.effects import ACTIONS, EFFECTS, Notice, Outag
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.state.references import ReferenceIndex
 from tests.fakes.dns import MemoryLookup
-from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.acme_server.harness import open_acme_test_server
+from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.api.issuer_settings import CA, DNS, use_memory_dns
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.operating import make_runner
-from tests.unit.services.world import ALICE, MovableClock, certificate_params, token_params
+from tests.unit.services.bulk_operations.harness import make_runner
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, token_params
 
 NAMES = ("www", "mail")
 WWW = {"certificates": ["alice/www"]}

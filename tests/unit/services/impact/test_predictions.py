@@ -11,8 +11,8 @@ import pytest
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.times import parse_go_time
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import MovableClock, token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import MovableClock, token_params
 
 NAMES = ("www", "mail")
 HOSTS = ("a", "b", "c", "d")

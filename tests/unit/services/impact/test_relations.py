@@ -11,7 +11,7 @@ from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.impact.effects import ACTIONS, EFFECTS
 from acme_manager.services.state.references import ReferenceSource, RelationIndex
 from acme_manager.services.state.tables import ObservableTable
-from tests.unit.services.world import open_world
+from tests.unit.services.harness import open_world
 
 
 def test_every_kind_says_what_it_refers_to():

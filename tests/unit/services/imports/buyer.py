@@ -12,8 +12,8 @@ from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import MovableClock
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import MovableClock
 
 NAMES = {"domain": "shop.example.com", "san": "www.example.com"}
 OWN_KEY = key_to_pem(LEAF_KEY).encode()

@@ -22,8 +22,8 @@ from tests.fakes.offline_ca import CA_BUNDLE, EXPIRY, INTERMEDIATE, ROOT, sign_c
 from tests.integration.site import csr_for
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.harness import NOW
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Buyer, open_buyer
-from tests.unit.services.world import NOW
 
 DAY = timedelta(days=1)
 HOST_REQUEST = {"name": "shop", "issuer": "imported", **NAMES}

@@ -8,8 +8,8 @@ from acme_manager.domain.access.token import Scope
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.harness import NOW
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Buyer, open_buyer
-from tests.unit.services.world import NOW
 
 DAY = timedelta(days=1)
 BLOG = "blog.example.com"

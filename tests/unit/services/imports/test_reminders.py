@@ -9,9 +9,9 @@ from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.services.imports.uploads import UploadedFile
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import CA_BUNDLE, ROOT, sign_csr
+from tests.unit.services.harness import ALICE, NOW
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
-from tests.unit.services.notifications.scene import make_dispatcher, scene
-from tests.unit.services.world import ALICE, NOW
+from tests.unit.services.notifications.harness import make_dispatcher, scene
 
 
 async def buy(world, name, days, **options):

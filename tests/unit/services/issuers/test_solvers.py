@@ -33,7 +33,7 @@ from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
 from tests.integration.issuance.helpers import SystemClock
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.world import ALICE, FixedClock, certificate_params, open_world, preflight, settings_with
+from tests.unit.services.harness import ALICE, FixedClock, certificate_params, open_world, preflight, settings_with
 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "the-secret"}
 

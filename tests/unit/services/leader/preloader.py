@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.services.leader.preload import StatePreloader
-from tests.unit.services.world import World
+from tests.unit.services.harness import World
 
 
 def preload(world: World) -> StatePreloader:

@@ -12,13 +12,13 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.leader.preloader import preload
-from tests.unit.services.world import (
+from tests.unit.services.harness import (
     ALICE,
     certificate_params,
     open_world,
     token_params,
 )
+from tests.unit.services.leader.preloader import preload
 
 
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:

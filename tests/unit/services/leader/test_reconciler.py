@@ -23,7 +23,7 @@ from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import (
+from tests.unit.services.harness import (
     ALICE,
     FixedClock,
     MovableClock,

@@ -16,7 +16,7 @@ from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateL
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.settings import Settings
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 
 HOUR, DAY = 3600.0, 86400.0
 VAULT = VaultConfig(

@@ -22,7 +22,7 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.limits.order_limits import OrderRateLimiter
-from tests.unit.services.world import ALICE, MovableClock, World, open_world
+from tests.unit.services.harness import ALICE, MovableClock, World, open_world
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com")

@@ -10,8 +10,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
+from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.site import Site
-from tests.unit.services.world import NOW
 
 
 def publish_certificate(site: Site, owner: str, domain: str, days_left: float, cause: str = "", **fields) -> None:

@@ -18,9 +18,9 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.services.notifications.notifier import Notifier
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.notifications.scene import make_dispatcher
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params
+from tests.unit.services.notifications.harness import make_dispatcher
 
 OWNERS = ("alice", "bob")
 ADMINISTRATORS = "administrators"

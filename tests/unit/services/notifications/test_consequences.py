@@ -13,8 +13,8 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.alerts import rules
 from acme_manager.services.alerts.rule import Rule
+from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.site import ADMINISTRATORS, open_site
-from tests.unit.services.world import NOW
 
 CAUSE = Problem(key="cause secret-name", code="backup", reason="secret-reason")
 

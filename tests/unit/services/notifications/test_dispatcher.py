@@ -23,9 +23,9 @@ from acme_manager.notifiers.send import NotificationDeliveryReport, Notification
 from acme_manager.services.notifications import notifier
 from acme_manager.services.notifications.dispatcher import format_monthly_digest_lines
 from acme_manager.services.runtime.readiness import HealthResults
-from tests.parts.mailbox import SECRET, mailbox
-from tests.unit.services.notifications.scene import make_dispatcher, scene
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world
+from tests.support.servers.mailbox import SECRET, mailbox
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_world
+from tests.unit.services.notifications.harness import make_dispatcher, scene
 
 KEY = "certificates/.acme-manager/notifications"
 

@@ -20,9 +20,9 @@ from acme_manager.domain.notifications.schedule import NotificationState, Tracke
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.notifications.history import SENT_NOTIFICATIONS
+from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.incident import publish_certificate
 from tests.unit.services.notifications.site import HEALTHY, open_site
-from tests.unit.services.world import NOW
 
 REFUSED = ServedCertificateProbe(why="connection refused")
 OUTAGES = {

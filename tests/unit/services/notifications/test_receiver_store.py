@@ -18,9 +18,9 @@ from acme_manager.services.notifications.receiver_store import ReceiverStore
 from acme_manager.services.notifications.stored_receiver import StoredReceiver, validate_receiver
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.parts.mailbox import SECRET, mailbox
-from tests.unit.services.notifications.scene import make_dispatcher
-from tests.unit.services.world import MovableClock, make_partial_deps, open_world, settings_with
+from tests.support.servers.mailbox import SECRET, mailbox
+from tests.unit.services.harness import MovableClock, make_partial_deps, open_world, settings_with
+from tests.unit.services.notifications.harness import make_dispatcher
 
 CHAT = StoredReceiver(name="chat", to="ntfys://ntfy.example.com/hidden-topic")
 PATH = "certificates/.acme-manager/receivers/chat"

@@ -12,7 +12,7 @@ from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.world import World, certificate_params
+from tests.unit.services.harness import World, certificate_params
 
 PARAMS = certificate_params(san="www.example.com", dns_challenge="zone")
 

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.keys import KeyType, generate_private_key,
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.ca import MemoryCa
 from tests.fakes.hierarchy import make_ca, to_pem
-from tests.unit.services.world import World, certificate_params
+from tests.unit.services.harness import World, certificate_params
 
 SHOP = CertificateId("alice", name="shop")
 STAGING_URL = KNOWN_CAS["letsencrypt-staging"].ca_dir_url

@@ -13,7 +13,7 @@ from acme_manager.services.orders.open_orders import OrphanedTxtRecords
 from tests.fakes.storage import MemoryStorage
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.samples import OFFLINE, challenge_records
-from tests.unit.services.world import FixedClock, MovableClock
+from tests.unit.services.harness import FixedClock, MovableClock
 
 
 @attrs.define

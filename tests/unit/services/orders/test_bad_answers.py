@@ -15,9 +15,9 @@ from acme_manager.domain.versions.model import Flaw, FlawKind, Hold, Verdict
 from acme_manager.errors import CertificateRejected, OrderInProgress
 from acme_manager.services.orders.acceptance import build_refusal_error
 from acme_manager.util.concurrency import run_in_background
+from tests.unit.services.harness import ALICE
 from tests.unit.services.orders.faulty_ca import SHOP, FaultyCa, shop_params
-from tests.unit.services.renewing import open_renewing
-from tests.unit.services.world import ALICE
+from tests.unit.services.renewal.harness import open_renewing
 
 HOUR = 3600
 

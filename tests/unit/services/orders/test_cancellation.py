@@ -10,8 +10,8 @@ import trio
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AcmeManagerError, Conflict, OrderCancelled
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 from tests.unit.services.orders.dns_zone import PARAMS, Zone
-from tests.unit.services.world import ALICE, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ORDERS = "certificates/.acme-manager/orders"

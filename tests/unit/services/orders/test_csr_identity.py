@@ -24,8 +24,8 @@ from tests.fakes.unusual_csr import (
     rdn,
     san,
 )
+from tests.unit.services.harness import ALICE, FixedClock, certificate_params, open_world
 from tests.unit.services.orders.fallback_ca import failing
-from tests.unit.services.world import ALICE, FixedClock, certificate_params, open_world
 
 ID = CertificateId("alice", "test", "example.com")
 OWN = rdn((CN, "example.com"))

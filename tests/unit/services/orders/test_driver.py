@@ -12,7 +12,7 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.ca import MemoryCa
-from tests.unit.issuance.bench import MemorySolver, issue
+from tests.unit.issuance.harness import MemorySolver, issue
 
 
 @attrs.define

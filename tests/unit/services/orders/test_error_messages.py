@@ -14,10 +14,10 @@ from acme_manager.errors import (
     OrderInProgress,
 )
 from tests.fakes.dns import MemoryLookup
-from tests.unit.issuance.bench import open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa
+from tests.unit.issuance.harness import open_test_issuer
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 from tests.unit.services.orders.fallback_ca import failing, second_ca
-from tests.unit.services.world import ALICE, certificate_params, open_world
 
 
 @pytest.mark.parametrize("failure", ["HTTP 503", "HTTP 200", "connection reset"])

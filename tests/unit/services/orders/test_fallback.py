@@ -33,9 +33,9 @@ from acme_manager.services.orders.fallback import FailoverHistory
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import MemorySolver
+from tests.unit.issuance.harness import MemorySolver
+from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world
 from tests.unit.services.orders.fallback_ca import SECOND, failing, second_ca
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
 
 ID = CertificateId("alice", "test", "example.com")
 

@@ -18,11 +18,11 @@ from acme_manager.errors import CertificateRejected, IssuanceTimedOut, IssuerUna
 from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.harness import ALICE, open_world
 from tests.unit.services.imports.buyer import open_buyer
 from tests.unit.services.orders.fallback_ca import failing
 from tests.unit.services.orders.faulty_ca import SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
-from tests.unit.services.renewing import DAY, open_renewing
-from tests.unit.services.world import ALICE, open_world
+from tests.unit.services.renewal.harness import DAY, open_renewing
 
 OTHER_URL = "https://other.test/dir"
 

@@ -9,8 +9,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params, open_world
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 
 
 @pytest.mark.parametrize("reuse_key", [True, False, None])

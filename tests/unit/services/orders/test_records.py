@@ -13,7 +13,7 @@ from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_world
 
 KEY = "certificates/.acme-manager/orders/alice/test/example.com"
 

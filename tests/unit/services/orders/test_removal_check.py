@@ -14,8 +14,8 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import AcmeManagerError, DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup
+from tests.unit.services.harness import ALICE, open_world
 from tests.unit.services.orders.dns_zone import PARAMS, Zone, save_credentials
-from tests.unit.services.world import ALICE, open_world
 
 NOTHING = {"removed": 0, "left": 0}
 

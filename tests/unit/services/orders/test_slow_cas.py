@@ -33,11 +33,11 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import MemorySolver, open_test_issuer
+from tests.unit.issuance.ca_quirks import CaQuirks
 from tests.unit.issuance.fake_ca import BASE, FakeCa
-from tests.unit.issuance.habits import CaQuirks
-from tests.unit.services.renewing import DAY, HOUR, open_renewing
-from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world
+from tests.unit.issuance.harness import MemorySolver, open_test_issuer
+from tests.unit.services.harness import ALICE, NOW, FixedClock, World, certificate_params, open_world
+from tests.unit.services.renewal.harness import DAY, HOUR, open_renewing
 
 ORDERS = "certificates/.acme-manager/orders"
 EXAMPLE = CertificateId("alice", "test", "example.com")

@@ -20,11 +20,11 @@ from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.services.orders.changes import build_reissue_request
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.hierarchy import LEAF_KEY, to_pem
+from tests.unit.services.bulk_operations.harness import open_operating
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.operating import open_operating
+from tests.unit.services.harness import ALICE
 from tests.unit.services.orders.fallback_ca import failing
 from tests.unit.services.orders.faulty_ca import ROOT, SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
-from tests.unit.services.world import ALICE
 
 NAMES = ("example.com", "www.example.com")
 CSR = csr_for(*NAMES, key=LEAF_KEY)

@@ -34,10 +34,10 @@ from acme_manager.services.preflight.dns import check_challenge_addresses
 from tests.fakes.ca import MemoryCa
 from tests.fakes.csr import for_clients
 from tests.fakes.dns import MemoryLookup, memory_dns
-from tests.unit.api.served import Follower
+from tests.unit.api.socket_server import Follower
 from tests.unit.dns.fakes import MemoryProvider
+from tests.unit.services.harness import ALICE, NOW, World, certificate_params, open_world, preflight, with_limits
 from tests.unit.services.limits.nodes import record_issuance
-from tests.unit.services.world import ALICE, NOW, World, certificate_params, open_world, preflight, with_limits
 
 LETS_ENCRYPT = IssuerMetadata(
     caa_identities=("letsencrypt.org",),

@@ -14,7 +14,7 @@ from acme_manager.errors import LEADER_LOG_HINT, HookFailed, IssuerUnavailable, 
 from tests.fakes.ca import MemoryCa
 from tests.fakes.plugins import plugin
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world
 
 
 class Notes:

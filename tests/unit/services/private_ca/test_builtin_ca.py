@@ -18,7 +18,7 @@ from acme_manager.services.private_ca.offline_changes import (
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
-from tests.unit.services.world import NOW, MovableClock, open_world
+from tests.unit.services.harness import NOW, MovableClock, open_world
 
 
 async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:

@@ -11,7 +11,7 @@ from acme_manager.services.private_ca.records import PrivateCaRecords
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import ROOT
 from tests.unit.services.collections.harness import FaultyStorage, Node
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from tests.unit.services.renewing import Renewing
+from tests.unit.services.renewal.harness import Renewing
 
 ID = CertificateId("alice", "test", "example.com")
 

@@ -20,10 +20,10 @@ from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.renewal.crls import CrlRevocationChecker
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
+from tests.unit.services.bulk_operations.harness import open_operating
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.operating import open_operating
-from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 
 URL = "http://ca.test/crl"
 

@@ -23,8 +23,8 @@ from acme_manager.services.notifications.dispatcher import NotificationDispatche
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 
 MOVED = 500
 

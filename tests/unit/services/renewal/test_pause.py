@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME, SERVER_OWNER
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.errors import InvalidRequest
+from tests.unit.services.harness import ALICE, NOW, certificate_params
 from tests.unit.services.imports.buyer import open_buyer
-from tests.unit.services.notifications.scene import make_dispatcher, scene
+from tests.unit.services.notifications.harness import make_dispatcher, scene
+from tests.unit.services.renewal.harness import DAY, open_renewing
 from tests.unit.services.renewal.sample_certificate import ID, current_certificate
-from tests.unit.services.renewing import DAY, open_renewing
-from tests.unit.services.world import ALICE, NOW, certificate_params
 
 
 async def request_paused(world):

@@ -24,9 +24,9 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params
+from tests.unit.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.renewal.sample_certificate import ID, current_certificate
-from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params
 
 
 def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Callable[[str], Awaitable[None]]:

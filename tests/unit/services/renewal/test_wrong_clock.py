@@ -15,9 +15,9 @@ from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.ports.issuance import RenewalInfo
 from tests.fakes.ca import MemoryCa
+from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.renewal.sample_certificate import ID, current_certificate
-from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, certificate_params
 
 YEAR = timedelta(days=365)
 

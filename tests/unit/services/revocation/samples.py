@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
-from tests.unit.services.world import ALICE, World, certificate_params
+from tests.unit.services.harness import ALICE, World, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"

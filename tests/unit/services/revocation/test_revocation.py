@@ -25,6 +25,7 @@ from acme_manager.errors import (
 from acme_manager.ports.issuance import IssuanceStep
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
 from tests.unit.services.revocation.samples import (
     EXAMPLE,
     KEY,
@@ -34,7 +35,6 @@ from tests.unit.services.revocation.samples import (
     list_valid_versions,
     unrevoked,
 )
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
 
 
 async def readable(world: World) -> list[int]:

@@ -17,8 +17,8 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest, IssuanceFailed
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 from tests.unit.services.revocation.boulder import Boulder, key_of, serial_of
-from tests.unit.services.world import ALICE, certificate_params, open_world
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 EXAMPLE = CertificateId("alice", "test", "example.com")

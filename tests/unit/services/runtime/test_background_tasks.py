@@ -16,7 +16,7 @@ from acme_manager.services.runtime.background_tasks import BackgroundTasks, Work
 from acme_manager.services.runtime.readiness import DependencyHealthTracker, HealthResults
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import FixedClock, worker_metrics
+from tests.unit.services.harness import FixedClock, worker_metrics
 
 
 def none(loaded: trio.Event | None = None) -> BackgroundTasks:

@@ -11,7 +11,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world
 
 IDENTITY, FOLDER = "certificates/.acme-manager/identity", "certificates/.acme-manager/picture"
 

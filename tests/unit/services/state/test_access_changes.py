@@ -17,7 +17,7 @@ from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import FixedClock, World, open_world, token_params
+from tests.unit.services.harness import FixedClock, World, open_world, token_params
 
 LOG_PATH = keys.ACCESS_CHANGES.build_path("certificates")
 

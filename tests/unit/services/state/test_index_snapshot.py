@@ -23,9 +23,9 @@ from acme_manager.services.state import index_snapshot as module
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world, token_params
 from tests.unit.services.leader.preloader import preload
 from tests.unit.services.state.snapshots import FOLDER, IDENTITY, Dying, identify, leading, storage_with_snapshot
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world, token_params
 
 HEAD = f"{FOLDER}/head"
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
-from tests.unit.services.world import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_world
 
 
 @pytest.mark.parametrize("trace", ["record", "renewal state", "serial number"])

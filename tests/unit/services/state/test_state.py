@@ -13,7 +13,7 @@ from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting
 from acme_manager.services.state.state import ClusterState
 from acme_manager.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import ALICE, certificate_params, open_world, worker_runs
+from tests.unit.services.harness import ALICE, certificate_params, open_world, worker_runs
 
 
 async def test_owner_that_got_a_retry_response_is_loaded_first() -> None:

@@ -15,7 +15,7 @@ from acme_manager.storage.embedded import certificates
 from acme_manager.storage.embedded.certificates import issue_node_certificate
 from acme_manager.storage.embedded.decisions import PeerDataState
 from acme_manager.storage.embedded.node import AppRole, StorageNodeAddress, StoragePeerClient
-from tests.parts.program import free_ports
+from tests.support.program import free_ports
 
 OWN = "127.0.0.1"
 OTHER = "127.0.0.2"

@@ -17,7 +17,7 @@ from acme_manager.storage.embedded.decisions import (
     plan_membership_changes,
 )
 from acme_manager.storage.embedded.folder import open_storage_folder
-from tests.parts.kubernetes_api import SERVICE, kubernetes_api
+from tests.support.servers.kubernetes_api import SERVICE, kubernetes_api
 from tests.unit.storage.embedded.raft_servers import build_servers
 
 

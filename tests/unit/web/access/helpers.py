@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.config.ui import UiConfig
 from acme_manager.services.wiring import Services
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 from tests.unit.web.browser import Page
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 from tests.unit.web.browser import Page
 
 SECRETS = {"zqhidden"}  # values of variables, keys and hashes, which are never shown

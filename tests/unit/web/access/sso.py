@@ -15,8 +15,8 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.oidc.providers import OidcClientCache
 from tests.fakes.oidc import CLIENT_ID, CLIENT_SECRET, ISSUER, FakeProvider
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import FixedClock
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import FixedClock
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, Page
 

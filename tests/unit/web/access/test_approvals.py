@@ -10,8 +10,8 @@ from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, hash_secret
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import open_api
-from tests.unit.services.world import open_world, token_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import open_world, token_params
 from tests.unit.web.access.helpers import secret_of
 from tests.unit.web.access.sso import GROUP, member
 from tests.unit.web.browser import Browser, administrator, owner

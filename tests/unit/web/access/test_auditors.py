@@ -10,10 +10,10 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, hash_secret
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 from tests.unit.web.access.isolation import SECRETS, snapshot
 from tests.unit.web.browser import Browser, administrator
-from tests.unit.web.planting import BOB, find_marker_words, open_planted
+from tests.unit.web.marked_data import BOB, find_marker_words, open_planted
 from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 
 KEY = {"X-API-Key": "looks"}

@@ -15,8 +15,8 @@ from acme_manager.domain.acme_server.client_guides import load_acme_client_guide
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import IssuanceFailed
 from acme_manager.web import acme_server as pages
-from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
-from tests.unit.api.world import Api, open_api
+from tests.unit.acme_server.harness import URL, csr_for, open_acme_test_server
+from tests.unit.api.harness import Api, open_api
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.web.access.helpers import copyable_texts
 from tests.unit.web.browser import Form, administrator, owner

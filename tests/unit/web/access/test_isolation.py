@@ -9,7 +9,7 @@ from acme_manager.domain.access.token import Scope, hash_secret
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.access.isolation import NONEXISTENT_NAMES, SECRETS, dump_response, normalize_response, snapshot
 from tests.unit.web.browser import Browser, administrator, owner
-from tests.unit.web.planting import ALICE, BOB, find_marker_words, open_planted
+from tests.unit.web.marked_data import ALICE, BOB, find_marker_words, open_planted
 from tests.unit.web.routes import (
     ELSEWHERE,
     GETS,

@@ -15,15 +15,15 @@ from acme_manager.domain.access.session import OidcIdentity, OidcOwner
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.audit.planting import plant_entry
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.audit.sample_entries import plant_entry
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.access.isolation import NONEXISTENT_NAMES, dump_response, normalize_response, snapshot
 from tests.unit.web.browser import Browser, owner
-from tests.unit.web.planting import ALICE as OWN
-from tests.unit.web.planting import OwnerData, find_marker_words, open_planted
+from tests.unit.web.marked_data import ALICE as OWN
+from tests.unit.web.marked_data import OwnerData, find_marker_words, open_planted
 from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 
 OTHER = OwnerData("alice", "zq")  # certificates of the same owner, with other names

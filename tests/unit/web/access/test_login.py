@@ -12,9 +12,9 @@ from acme_manager.domain.times import format_go_time
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts
 from acme_manager.web.access.login import sanitize_next_page
-from tests.unit.api.served import Follower, Recorder, serving
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import Follower, Recorder, serving
+from tests.unit.services.harness import NOW, MovableClock
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, administrator, owner
 

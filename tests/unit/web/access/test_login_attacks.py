@@ -10,9 +10,9 @@ import httpx
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import InvalidRequest
 from acme_manager.web.rendering.page import redirect_to
-from tests.unit.api.served import SOON, open_server
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.api.socket_server import SOON, open_server
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 SESSION = "acme_manager_session"

@@ -18,9 +18,9 @@ from acme_manager.oidc.id_token import verify_and_decode_jwt
 from acme_manager.web.access.login import MAX_SEALED_COOKIE_LENGTH
 from tests.fakes.oidc import ISSUER
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, MovableClock, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params
 from tests.unit.web.access.sso import OIDC, OUTSIDE, open_sso_site
 from tests.unit.web.browser import Browser, Page
 

@@ -17,8 +17,8 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.web.bulk_operations import BulkOperationDraft
 from acme_manager.web.rendering.forms import Form
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, MovableClock, certificate_params, token_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, token_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 EVE, TWIN = "eve", "eve "

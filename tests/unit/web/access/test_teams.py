@@ -8,9 +8,9 @@ import pytest
 from acme_manager.config.model import DnsCredentials, NotificationReceiver
 from acme_manager.domain.access.team import Team
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import token_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import token_params
 from tests.unit.web.access.sso import BARE, GROUP, OIDC, member, open_sso_site
 from tests.unit.web.browser import Form, administrator
 

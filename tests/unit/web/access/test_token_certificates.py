@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params, token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import ALICE, certificate_params, token_params
 from tests.unit.web.browser import administrator
 
 

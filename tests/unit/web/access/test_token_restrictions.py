@@ -6,9 +6,9 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import token_params
 from tests.unit.web.access.helpers import secret_of, status_of
 from tests.unit.web.access.sso import GROUP, member
 from tests.unit.web.browser import Browser, administrator

@@ -13,8 +13,8 @@ from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, Token, hash_s
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_go_time
 from tests.fakes.storage import MemoryStorage
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import NOW, MovableClock, token_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import NOW, MovableClock, token_params
 from tests.unit.web.access.helpers import configure, secret_of, status_of
 from tests.unit.web.browser import Browser, administrator, owner
 

@@ -9,8 +9,8 @@ from urllib.parse import urlencode
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import open_api
-from tests.unit.services.audit.planting import plant_entry
+from tests.unit.api.harness import open_api
+from tests.unit.services.audit.sample_entries import plant_entry
 from tests.unit.web.browser import administrator, owner
 
 TOKEN_ID = "t-alice-update"

@@ -13,8 +13,8 @@ from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.text import format_audit_detail, format_audit_title
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.audit.planting import plant_entry
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.audit.sample_entries import plant_entry
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, Page, administrator, owner
 

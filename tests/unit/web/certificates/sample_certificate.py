@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts
-from tests.unit.api.served import Follower
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.api.socket_server import Follower
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Browser, Form
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import owner
 from tests.unit.web.certificates.sample_certificate import EXAMPLE_QUERY
 

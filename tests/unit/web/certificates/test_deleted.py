@@ -6,7 +6,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.audit.helpers import audited
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import administrator, owner
 from tests.unit.web.certificates.sample_certificate import (
     EXAMPLE,

@@ -19,9 +19,9 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from acme_manager.errors import IssuanceFailed, StorageUnavailable
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, NOW, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, NOW, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 CERTIFICATE = certificate("www.example", issuer="test", name="web", san="*.xn--mller-kva.example", labels="env=prod")

@@ -11,9 +11,9 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.services.impact.model import ImpactAction
 from tests.unit.api.audit.helpers import open_audited
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.harness import Api, open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 QUERY = "owner=alice&issuer=test&domain=example.com"

@@ -6,11 +6,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.errors import IssuanceFailed
-from tests.unit.access.scene import DOMAIN, open_scene
+from tests.unit.access.harness import DOMAIN, open_scene
 from tests.unit.admin_cli.cli import Cli
-from tests.unit.api.served import serving
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import serving
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import owner
 
 QUERY = "owner=alice&issuer=test&domain=example.com"

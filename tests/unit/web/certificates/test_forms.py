@@ -12,10 +12,10 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import IssuerUnavailable
-from tests.unit.api.served import Follower
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
+from tests.unit.api.socket_server import Follower
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 from tests.unit.web.certificates.sample_certificate import (
     EXAMPLE,

@@ -10,8 +10,8 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.services.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
 from tests.integration.site import csr_for
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params, token_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.harness import ALICE, certificate_params, token_params
 from tests.unit.web.browser import administrator, owner
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=2880, rate_limit_max_requests=1)

@@ -7,8 +7,8 @@ from urllib.parse import urlencode
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import stored_certificate_to_json
-from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import administrator, owner
 
 PATH = "/api/v1/certificate"

@@ -11,9 +11,9 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, key_to_pem
 from acme_manager.domain.certificates.names import parse_identifier
 from tests.unit.api.certificates.node_data import dump_node_data
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.web.browser import administrator, owner
-from tests.unit.web.planting import ALICE, open_planted
+from tests.unit.web.marked_data import ALICE, open_planted
 from tests.unit.web.routes import fill_placeholders, post_routes
 
 OWN = generate_private_key(KeyType.EC256)

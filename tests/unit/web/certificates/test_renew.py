@@ -1,9 +1,9 @@
 """Renew now asks for a confirmation if the version check finds a flaw."""
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import ALICE
 from tests.unit.services.orders.faulty_ca import SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
-from tests.unit.services.world import ALICE
 from tests.unit.web.browser import Form, owner
 
 PAGE = "certificate?owner=alice&name=shop"

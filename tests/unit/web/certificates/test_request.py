@@ -20,12 +20,12 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.audit.helpers import open_audited
-from tests.unit.api.served import Follower
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.cataloguing import certificate
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import Follower
+from tests.unit.services.catalogue.harness import certificate
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.harness import ALICE, certificate_params, preflight
 from tests.unit.services.limits.nodes import pause_new_orders
-from tests.unit.services.world import ALICE, certificate_params, preflight
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

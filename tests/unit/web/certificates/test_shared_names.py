@@ -9,9 +9,9 @@ import pytest
 
 from acme_manager.domain.alerts.alert import Alert
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.harness import Api, open_api
 from tests.unit.services.alerts.receivers import compute_notified_alerts
-from tests.unit.services.world import MovableClock
+from tests.unit.services.harness import MovableClock
 from tests.unit.web.browser import administrator, owner
 
 CERTIFICATE = "/api/v1/certificate"

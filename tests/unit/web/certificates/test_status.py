@@ -17,11 +17,11 @@ from acme_manager.domain.versions.check import list_version_warnings
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.certificates import reading
 from tests.unit.access.caller import Caller
+from tests.unit.access.harness import DOMAIN, Scene, open_scene
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, Scene, open_scene
 from tests.unit.admin_cli.cli import Cli
-from tests.unit.api.served import serving
-from tests.unit.services.world import NOW
+from tests.unit.api.socket_server import serving
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import Element, parse_html
 
 PAGE = f"certificate?owner=shop&issuer=test&domain={DOMAIN}"

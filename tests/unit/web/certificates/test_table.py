@@ -17,9 +17,9 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.text.csv_text import escape_csv_cell
 from acme_manager.errors import IssuanceFailed
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import NOW, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 
 MANY = (

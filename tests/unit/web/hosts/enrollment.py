@@ -6,7 +6,7 @@ from typing import Any
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.services.access.install_commands import InstallCommandCreator
-from tests.unit.api.world import Api
+from tests.unit.api.harness import Api
 
 
 async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = True) -> dict[str, str]:

@@ -13,7 +13,7 @@ from acme_manager.build import AgentPackageRepository, is_older_version
 from acme_manager.cli.upgrade_agent import UpgradeRefused, fetch_upgrade_script
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.observability.metrics import create_metrics_registry
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.web.browser import administrator
 
 OFFERED = "1.10.0"

@@ -23,10 +23,10 @@ from acme_manager.http_server.endpoint import ServerEndpoint
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from acme_manager.web.hosts.guides import SetupGuide, build_installation_guides
-from tests.parts.program import find_program
-from tests.unit.api.world import open_api
+from tests.support.program import find_program
+from tests.unit.api.harness import open_api
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 
 PAGE = "certificate?owner=alice&issuer=test&domain=example.com&tab=installation"

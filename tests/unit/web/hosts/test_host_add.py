@@ -21,8 +21,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.http_server.endpoint import TLS_EXTENSION
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.services.access.install_commands import InstallCommandCreator
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, MovableClock, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params
 from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Page, administrator, owner
 

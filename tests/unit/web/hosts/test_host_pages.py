@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.api.world import open_api
-from tests.unit.services.cataloguing import certificate
+from tests.unit.api.harness import open_api
+from tests.unit.services.catalogue.harness import certificate
 from tests.unit.web.browser import administrator, owner
 
 

@@ -11,8 +11,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Element, Page, administrator
 from tests.unit.web.hosts.enrollment import enroll_machine
 

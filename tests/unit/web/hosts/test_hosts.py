@@ -15,9 +15,9 @@ from acme_manager.domain.hosts.host_report import (
     UnmanagedCertificate,
 )
 from acme_manager.domain.times import format_rfc3339
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW, MovableClock
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import NOW, MovableClock
 from tests.unit.web.browser import Browser, Form, Page, administrator, owner
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from acme_manager.config.model import CommonConfig, NotificationReceiver, SecretSource
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
-from tests.parts.mailbox import SECRET, mailbox
-from tests.unit.api.world import open_api
-from tests.unit.services.cataloguing import certificate
+from tests.support.servers.mailbox import SECRET, mailbox
+from tests.unit.api.harness import open_api
+from tests.unit.services.catalogue.harness import certificate
 from tests.unit.web.browser import Form, administrator
 
 MAIL_URL = "mailtos://acme:PASSWORD@mail.example.com?from=acme@example.com&to=ann@example.com,ben@example.com"

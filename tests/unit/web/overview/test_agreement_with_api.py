@@ -9,9 +9,9 @@ import pytest
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import IssuerUnavailable
 from tests.unit.api.issuer_settings import DNS, send
+from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.incident import publish_certificate
 from tests.unit.services.notifications.site import Site, open_site
-from tests.unit.services.world import NOW
 from tests.unit.web.browser import administrator
 
 

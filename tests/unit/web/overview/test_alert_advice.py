@@ -1,6 +1,6 @@
 """Each alert of docs/operations/alert-runbooks.md is shown with its remedy until the cause is fixed.
 
-Alerts that need real servers are in tests/integration/test_runbook_advice.py.
+Alerts that need real servers are in tests/integration/alerts/test_runbook_advice.py.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from acme_manager.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.cluster.forecasts import issued
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.harness import ADMIN, Api, open_api
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.services.limits.nodes import pause_new_orders
-from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 ACME = "urn:ietf:params:acme:error:"

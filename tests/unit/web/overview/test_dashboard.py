@@ -27,9 +27,9 @@ from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChe
 from tests.bench.ui_server import disturb, seed
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, NOW, certificate_params
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import ALICE, NOW, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.overview.public_read import enable_public_read
 

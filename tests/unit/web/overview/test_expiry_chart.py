@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from acme_manager.services.catalogue.expiry import WEEK, ExpirySummary, ExpiryWeek
 from acme_manager.web.overview.expiry_chart import MIN_SEGMENT_HEIGHT, PLOT_HEIGHT, ExpiryChart
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def draw(*counts: tuple[int, int]) -> ExpiryChart:

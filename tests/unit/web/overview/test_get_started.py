@@ -11,8 +11,8 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.certificates.actions import SERVER_CALLER
-from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.api.harness import ADMIN, Api, open_api
+from tests.unit.services.harness import ALICE, certificate_params
 from tests.unit.web.browser import Browser, Form, administrator
 
 

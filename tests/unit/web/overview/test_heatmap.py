@@ -9,9 +9,9 @@ import pytest
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.web.overview.heatmap import HeatmapLayout, encode_heatmap_png
-from tests.unit.api.world import open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW
+from tests.unit.api.harness import open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import Browser, administrator, owner
 
 BAD, WARN, BUSY, GOOD = range(4)

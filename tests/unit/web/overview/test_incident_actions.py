@@ -11,13 +11,13 @@ from structlog.testing import capture_logs
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
-from tests.unit.access import scene as given
+from tests.unit.access import harness as given
 from tests.unit.access.caller import Caller
+from tests.unit.access.harness import DOMAIN, Scene, open_scene
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, Scene, open_scene
 from tests.unit.admin_cli.cli import Cli
-from tests.unit.api.served import serving
-from tests.unit.services.world import NOW, certificate_params
+from tests.unit.api.socket_server import serving
+from tests.unit.services.harness import NOW, certificate_params
 
 MOVE = "Move to another issuer"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from acme_manager import web
 from acme_manager.web.rendering.assets import load_static_assets
-from tests.unit.api.world import open_api
+from tests.unit.api.harness import open_api
 from tests.unit.web.browser import Browser
 
 

@@ -12,9 +12,9 @@ import trio.testing
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import certificate_params
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.catalogue.harness import certificate
+from tests.unit.services.harness import certificate_params
 from tests.unit.web.browser import Element, Page, administrator, owner
 from tests.unit.web.small_installation import fill_small_installation
 

@@ -14,9 +14,9 @@ from acme_manager.asgi import SECURITY_HEADERS
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.services.activity.signals import TOPICS
 from acme_manager.web.rendering import live
-from tests.unit.api.served import SOON, Server, open_server
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.cataloguing import certificate
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.api.socket_server import SOON, Server, open_server
+from tests.unit.services.catalogue.harness import certificate
 
 
 @attrs.define

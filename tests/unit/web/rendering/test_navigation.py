@@ -6,8 +6,8 @@ import pytest
 
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.errors import IssuerUnavailable
-from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.cataloguing import certificate
+from tests.unit.api.harness import ADMIN, open_api
+from tests.unit.services.catalogue.harness import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.overview.public_read import enable_public_read
 

@@ -11,8 +11,8 @@ import trio.testing
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.web.rendering.templates import compile_template_with_dependencies
-from tests.unit.api.world import open_api
-from tests.unit.services.world import NOW
+from tests.unit.api.harness import open_api
+from tests.unit.services.harness import NOW
 from tests.unit.web.browser import Page, administrator
 
 WANTED = "certificate?owner=alice&issuer=test&domain=new.example"

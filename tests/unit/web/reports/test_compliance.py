@@ -23,11 +23,11 @@ from acme_manager.domain.certificates.certificate import certificate_from_json
 from acme_manager.domain.certificates.keys import build_x509_name
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from tests.unit.api.audit.helpers import audited
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.harness import Api, open_api
 from tests.unit.domain.discovery.samples import BEGIN, LEAF
-from tests.unit.services.audit.planting import plant_entry
+from tests.unit.services.audit.sample_entries import plant_entry
 from tests.unit.services.discovery.reports import build_report
-from tests.unit.services.world import ALICE, MovableClock, certificate_params, with_limits
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, with_limits
 from tests.unit.web.browser import Page, administrator, owner
 
 TYPES = ("ec256", "ec256", "ec384", "ec256", "ec384")

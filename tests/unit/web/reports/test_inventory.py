@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.cataloguing import certificate
+from tests.unit.api.harness import Api, open_api
+from tests.unit.services.catalogue.harness import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 CERTIFICATES = (

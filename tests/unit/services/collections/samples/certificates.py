@@ -12,7 +12,7 @@ from acme_manager.services.revocation.copies import REVOCATION_COPIES, Revocatio
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import ROOT
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com")
 STORED = StoredCertificate(certificate=CERTIFICATE, cert=to_pem(ROOT.certificate), ca_issuer="", url="")

@@ -1,7 +1,7 @@
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.services.discovery.inventory import OBSERVATIONS
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_observation(key: str, number: int) -> DiscoveredCertificate:

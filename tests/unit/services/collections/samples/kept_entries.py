@@ -15,7 +15,7 @@ from acme_manager.services.impact.losses import CERTIFICATE_LOSSES, CertificateL
 from acme_manager.services.issuers import dns_status
 from acme_manager.services.limits.order_limits import ORDER_COUNTS, Usage
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_expiry(_key, number):

@@ -1,6 +1,6 @@
 from acme_manager.services.access.offboarded_users import OFFBOARDINGS, OffboardingRecord
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_record(name: str, number: int) -> OffboardingRecord:

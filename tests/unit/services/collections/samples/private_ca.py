@@ -1,6 +1,6 @@
 from acme_manager.services.private_ca import declarations as ca
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_pem(_key: str, count: int) -> ca.PemRecord:

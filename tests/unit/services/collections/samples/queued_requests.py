@@ -2,7 +2,7 @@ from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.certificates.queued_requests import QUEUED_REQUESTS, QueuedRequest
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_request(key: str, number: int) -> QueuedRequest:

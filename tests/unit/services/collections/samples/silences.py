@@ -3,7 +3,7 @@ from datetime import timedelta
 from acme_manager.domain.alerts.silence import Silence
 from acme_manager.services.notifications.silences import SILENCES
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_silence(key: str, number: int) -> Silence:

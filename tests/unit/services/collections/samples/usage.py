@@ -1,7 +1,7 @@
 from acme_manager.services.activity.fetches import USAGE, CertificateFetch
 from acme_manager.services.activity.usage_gap import USAGE_START
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_fetches(_key: str, number: int) -> tuple[CertificateFetch]:

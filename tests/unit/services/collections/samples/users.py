@@ -1,7 +1,7 @@
 from acme_manager.domain.access.session import build_api_key_login
 from acme_manager.services.access.users import USERS, InvitationLink, User, UserRole
 from tests.unit.services.collections.harness import Sample
-from tests.unit.services.world import NOW
+from tests.unit.services.harness import NOW
 
 
 def make_user(uid: str, number: int) -> User:

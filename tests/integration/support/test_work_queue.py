@@ -1,0 +1,80 @@
+"""The test runner's work queue, and the rule that every test function runs by default."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.program import PATH
+
+ROOT = Path(__file__).parents[3]
+TIMEOUT_SECONDS = 300.0
+NUMBERED_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("number", range(20))
+def test_number(number):
+    with open("executed", "a") as executed:
+        print(number, file=executed)
+    assert number != 7
+"""
+
+
+def start_pytest(folder, *arguments):
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers = long\n")
+    return subprocess.Popen(
+        [sys.executable, "-m", "pytest", *arguments],
+        cwd=folder,
+        env={"PATH": PATH, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def wait_for_exit(process):
+    """Return the exit status and the output."""
+    with process:
+        try:
+            output, _ = process.communicate(timeout=TIMEOUT_SECONDS)
+        finally:
+            process.kill()
+    return process.returncode, output
+
+
+def test_processes_run_each_test_once_and_report_its_failure(tmp_path):
+    (tmp_path / "test_numbers.py").write_text(NUMBERED_TESTS)
+    (tmp_path / "claims").mkdir()
+    processes = [start_pytest(tmp_path, "-p", "tests.work_queue", "--claims=claims") for _ in range(3)]
+    statuses = [wait_for_exit(process)[0] for process in processes]
+    assert sorted(statuses) == [pytest.ExitCode.OK, pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED]
+    assert sorted(map(int, (tmp_path / "executed").read_text().split())) == list(range(20))
+
+
+def test_collection_error_fails_a_process_of_the_queue(tmp_path):
+    (tmp_path / "test_broken.py").write_text("import a_missing_module\n")
+    status, output = wait_for_exit(start_pytest(tmp_path, "-p", "tests.work_queue", "--claims=."))
+    assert status == pytest.ExitCode.INTERRUPTED, output
+
+
+def test_function_without_a_default_case_fails_collection(tmp_path):
+    sources = {
+        "function": "@pytest.mark.long\ndef test_marked(): pass",
+        "module": "pytestmark = pytest.mark.long\ndef test_in_marked_module(): pass",
+        "cases": "@pytest.mark.parametrize('size', [pytest.param(9, marks=pytest.mark.long)])\n"
+        "def test_only_large(size): pass",
+        "mixed": "@pytest.mark.parametrize('size', [1, pytest.param(9, marks=pytest.mark.long)])\n"
+        "def test_small_and_large(size): pass",
+    }
+    for name, source in sources.items():
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{source}\n")
+    status, output = wait_for_exit(start_pytest(tmp_path, "-p", "tests.conftest", "--collect-only"))
+    assert status == pytest.ExitCode.INTERRUPTED, output
+    rejected = {line.split()[0] for line in output.splitlines() if line.endswith("marks=pytest.mark.long)")}
+    assert rejected == {"test_marked", "test_in_marked_module", "test_only_large"}
+    assert "test_small_and_large[1]" in output
+    assert "test_small_and_large[9]" not in output
+    assert "Add --long to run the selected cases that are marked `long`: 1" in output

@@ -1,0 +1,56 @@
+"""The source of this checkout or of another commit, and the commands that run its programs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import attrs
+
+from tests.support.program import PATIENCE, PartFailed
+
+
+@attrs.frozen
+class SourceTree:
+    """A folder with the project's source. Its programs run with the libraries of this checkout."""
+
+    name: str
+    folder: Path
+
+    @property
+    def server_command(self) -> tuple[str, ...]:
+        """The command that starts the server, for the `command` of `node` and `open_cluster`."""
+        return self._build_command("server")
+
+    @property
+    def agent_command(self) -> tuple[str, ...]:
+        """The command that starts the agent, for the `command` of `Agent.serving`."""
+        return self._build_command("client")
+
+    def _build_command(self, entry_point: str) -> tuple[str, ...]:
+        statements = (
+            "import sys",
+            f"sys.path[0] = {str(self.folder)!r}",
+            f"from acme_manager.cli.start import {entry_point}",
+            f"sys.exit({entry_point}())",
+        )
+        return sys.executable, "-c", "; ".join(statements)
+
+    def compile(self) -> None:
+        """Write the bytecode, as an installation does, so that a measurement doesn't include the compiler."""
+        subprocess.run([sys.executable, "-m", "compileall", "-q", self.folder / "acme_manager"], check=True)
+
+
+THIS_CHECKOUT = SourceTree("this checkout", Path(__file__).parents[2])
+
+
+def extract_commit(commit: str, folder: Path) -> SourceTree:
+    """Write the files of a commit into a folder. Raises PartFailed if the Git history lacks the commit."""
+    command = ["git", "-C", str(THIS_CHECKOUT.folder), "archive", commit]
+    archive = subprocess.run(command, capture_output=True, check=False, timeout=PATIENCE)
+    if archive.returncode:
+        raise PartFailed(f"this checkout lacks commit {commit}: run `git fetch --unshallow`\n{archive.stderr.decode()}")
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True, timeout=PATIENCE)
+    return SourceTree(f"commit {commit}", folder)
