@@ -29,7 +29,7 @@ from tests.fakes.clock import virtual_clock
 from tests.support.fork_server import NO_SERVICE_CONFIGS, forked_servers
 from tests.support.private_network import enter_private_network
 from tests.support.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
-from tests.support.server_pool import kept_servers
+from tests.support.server_pool import pooled_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _KILLED_PROCESS_EXIT_SECONDS = 10.0  # a killed process exits only when it gets the CPU
@@ -241,7 +241,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def shared_server_processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Fork the product's programs from a preloaded process, and reuse test servers between tests."""
-    with forked_servers(), kept_servers(tmp_path_factory.mktemp("kept")):
+    with forked_servers(), pooled_servers(tmp_path_factory.mktemp("kept")):
         yield
 
 

@@ -110,11 +110,11 @@ def main(arguments: list[str]) -> int:
         return 0
     from tests.bench.benches import run  # noqa: PLC0415 needs what scripts/bench installs
     from tests.bench.servers import BenchFailed  # noqa: PLC0415
-    from tests.support.program import PartFailed  # noqa: PLC0415
+    from tests.support.program import ProgramFailed  # noqa: PLC0415
 
     try:
         run(selected, args)
-    except (BenchFailed, PartFailed) as error:
+    except (BenchFailed, ProgramFailed) as error:
         sys.stderr.write(f"scripts/bench: {error}\n")
         return 1
     return 0

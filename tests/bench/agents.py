@@ -32,7 +32,7 @@ from tests.bench.servers import BenchFailed
 from tests.support.agent import Agent
 from tests.support.cluster import ZONE, Cluster, open_cluster
 from tests.support.faults import Reply, Request
-from tests.support.managed_host import ISSUER, TendedHost, tended_host
+from tests.support.managed_host import ISSUER, ManagedHost, tended_host
 from tests.support.node import AS_ADMINISTRATOR, Node
 from tests.support.program import Program, new_folder
 from tests.support.servers.openbao import CERTIFICATES, ENGINE
@@ -175,7 +175,7 @@ async def time_to_served(folder: Path, agents: int, singles: int, source: Source
         )
 
 
-async def _host(folder: Path, cluster: Cluster, number: int) -> AbstractAsyncContextManager[TendedHost]:
+async def _host(folder: Path, cluster: Cluster, number: int) -> AbstractAsyncContextManager[ManagedHost]:
     """Set up a host whose agent knows all nodes. Each host prefers a different node."""
     first = number % len(cluster.nodes)
     urls = [f"{node.url}/api/v1" for node in (*cluster.nodes[first:], *cluster.nodes[:first])]
@@ -184,7 +184,7 @@ async def _host(folder: Path, cluster: Cluster, number: int) -> AbstractAsyncCon
     return tended_host(agent, f"h{number}.{ZONE}")
 
 
-async def _start(stack: AsyncExitStack, command: tuple[str, ...], host: TendedHost) -> Program:
+async def _start(stack: AsyncExitStack, command: tuple[str, ...], host: ManagedHost) -> Program:
     service = stack.enter_context(host.agent.serving("-server.listen-address=", command=command))
     await _until(
         lambda: bool(host.shown or host.failures),
@@ -196,7 +196,7 @@ async def _start(stack: AsyncExitStack, command: tuple[str, ...], host: TendedHo
     return service
 
 
-async def _renew_one(node: Node, host: TendedHost, write_log: _StorageWriteLog) -> Took:
+async def _renew_one(node: Node, host: ManagedHost, write_log: _StorageWriteLog) -> Took:
     await trio.sleep(_REST)
     before = host.shown[-1].serial
     async with node.client(host.agent.token) as client:
@@ -225,7 +225,7 @@ async def _renew_all(node: Node) -> None:
     raise BenchFailed(f"the operation did not begin: {last_error}")
 
 
-def _took(host: TendedHost, write_log: _StorageWriteLog) -> Took:
+def _took(host: ManagedHost, write_log: _StorageWriteLog) -> Took:
     serial = host.shown[-1].serial
     stored = write_log.at(serial)
     return Took(
@@ -234,7 +234,7 @@ def _took(host: TendedHost, write_log: _StorageWriteLog) -> Took:
     )
 
 
-async def _check(node: Node, host: TendedHost, service: Program) -> None:
+async def _check(node: Node, host: ManagedHost, service: Program) -> None:
     """Verify that the host serves the server's certificate and has reported it, and that nothing else happened."""
     if host.failures:
         raise BenchFailed(f"{host.domain} could not load: {host.failures}")

@@ -49,7 +49,7 @@ from tests.support.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
 
 
 def run(names: Sequence[str], given: Namespace) -> None:
-    """Run the named benchmarks in turn. Raises BenchFailed and PartFailed."""
+    """Run the named benchmarks in turn. Raises BenchFailed and ProgramFailed."""
     enter_private_network()  # otherwise, agents would discover and probe the services of this machine
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
         sources = [THIS_CHECKOUT]

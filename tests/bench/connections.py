@@ -56,7 +56,7 @@ from tests.support.managed_host import ISSUER
 from tests.support.node import Node
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.support.source_tree import SourceTree
-from tests.support.stored_certificates import Record, Stock, record_of, store
+from tests.support.stored_certificates import Record, StoredCertificates, record_of, store
 from tests.support.tls import self_signed
 
 _CERTIFICATES = 50
@@ -137,7 +137,7 @@ async def _store_reports(
             nursery.start_soon(store_share, first)
 
 
-def _build_stored_certificate(stock: Stock, number: int) -> StoredCertificate:
+def _build_stored_certificate(stock: StoredCertificates, number: int) -> StoredCertificate:
     secret = stock.secret(number)
     now = SystemClock().now()
     certificate = replace(
@@ -320,7 +320,7 @@ async def _measure_source(source: SourceTree, count: int) -> _Figures:
         async with open_cluster(
             folder, start=False, flags=flags, common=common, command=source.server_command
         ) as cluster:
-            stock = Stock()
+            stock = StoredCertificates()
             stored = [_build_stored_certificate(stock, number) for number in range(_CERTIFICATES)]
             certificates = [secret.certificate for secret in stored]
             await store(cluster.bao, range(_CERTIFICATES), lambda number: record_of(stored[number]))

@@ -44,7 +44,7 @@ from tests.support.cluster import ZONE, Cluster, open_cluster
 from tests.support.managed_host import ISSUER
 from tests.support.node import AS_ADMINISTRATOR, Node
 from tests.support.servers.openbao import TOKENS
-from tests.support.stored_certificates import Record, Stock, record_of, store
+from tests.support.stored_certificates import Record, StoredCertificates, record_of, store
 from tests.support.tls import self_signed
 
 _CERTIFICATES_PER_HOST = 5  # certificates of a host
@@ -116,7 +116,7 @@ async def _measure(agents: int) -> dict[str, str]:
         flags = f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}"
         common = {"ring_keys": [b64encode(bytes(32)).decode()]}
         async with open_cluster(folder, start=False, flags=flags, common=common) as cluster:
-            stock = Stock()
+            stock = StoredCertificates()
             await store(cluster.bao, range(agents * _CERTIFICATES_PER_HOST), partial(_record, stock))
             await store(cluster.bao, range(agents), _token)
             await _start(cluster.nodes)
@@ -131,7 +131,7 @@ async def _start(nodes: Sequence[Node]) -> None:
         await ready(node, within=_LIMIT)
 
 
-def _record(stock: Stock, number: int) -> Record:
+def _record(stock: StoredCertificates, number: int) -> Record:
     secret = stock.secret(number)
     now = SystemClock().now()
     certificate = replace(

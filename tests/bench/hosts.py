@@ -88,7 +88,7 @@ class Fleet:
 
     def populate(self) -> None:
         """Add the certificates, and a token and a report for each host."""
-        state = self.api.world.state
+        state = self.api.harness.state
         for number in range(_CERTIFICATES):
             self.certificates.append(certificate(f"site-{number:02}.example", issuer="test", serial=f"{number + 1:x}"))
             state.publish_certificate(self.certificates[-1])
@@ -149,7 +149,9 @@ class Fleet:
         """Replace all certificates, so that every host has outdated ones."""
         for old in self.certificates:
             expires = format_go_time(parse_go_time(old.expires) + timedelta(days=1))
-            self.api.world.state.publish_certificate(replace(old, fingerprint="renewed", serial="ff", expires=expires))
+            self.api.harness.state.publish_certificate(
+                replace(old, fingerprint="renewed", serial="ff", expires=expires)
+            )
 
 
 async def _list_requests(api: Api) -> Mapping[str, Request]:

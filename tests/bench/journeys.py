@@ -16,7 +16,7 @@ from tests.bench.figures import say, table
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.issuance.harness import open_test_issuer
-from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_harness
 
 _OURS = str(Path(acme_manager.__file__).parent)
 _READS = ("get", "list", "list_versions")
@@ -76,8 +76,8 @@ async def bench_journeys() -> None:
         )
         rows.append((title, *map(str, figures), str(len(ca.requests) - requests_before)))
 
-    async with open_test_issuer(ca) as issuer, open_world(storage, ca=issuer) as world:  # type: ignore[arg-type]
-        certificates = world.certificates
+    async with open_test_issuer(ca) as issuer, open_harness(storage, ca=issuer) as harness:  # type: ignore[arg-type]
+        certificates = harness.certificates
         await certificates.request(ALICE, certificate_params(domain="first.example"))  # registers the account
         with journey("a new certificate"):
             await certificates.request(ALICE, certificate_params())
@@ -88,6 +88,6 @@ async def bench_journeys() -> None:
         with journey("another name, the old one revoked"):
             await certificates.update(ALICE, certificate_params(san="www.example.com", labels="env=prod", revoke=True))
         with journey("deletion with revocation"):
-            await world.removal.delete(CertificateId("alice", "test", "example.com"), revoke=True)
+            await harness.removal.delete(CertificateId("alice", "test", "example.com"), revoke=True)
     say("journeys: what runs of our own code, and what is asked of others")
     say(table([("", "functions", "files", "deepest", "writes", "reads", "to the CA"), *rows]))

@@ -116,7 +116,7 @@ def large(api: Api) -> Iterator[BenchRequest]:
     size = MAX_LIST_BYTES // MAX_LIST_ELEMENTS - 1
     patterns = [f"{secrets.token_hex(3)}-*.{'a' * (size - 9)}" for _ in range(MAX_LIST_ELEMENTS)]
     yield BenchRequest("a token with the most patterns", "POST", "/api/v1/token", ADMIN, token | {"domains": patterns})
-    certificates = [record for _, record in api.world.state.certificates.items()][: MAX_SELECTED_SERIALS // 2]
+    certificates = [record for _, record in api.harness.state.certificates.items()][: MAX_SELECTED_SERIALS // 2]
     serials = {
         "serials": [record.serial for record in certificates]
         + [secrets.token_hex(20) for _ in range(MAX_SELECTED_SERIALS // 2)]

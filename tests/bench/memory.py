@@ -34,7 +34,7 @@ from acme_manager.util.clock import SystemClock
 from tests.bench.event_loop import Store, nodes
 from tests.bench.figures import say
 from tests.bench.ring_start import memory_of
-from tests.support.stored_certificates import Stock
+from tests.support.stored_certificates import StoredCertificates
 
 _DAY = timedelta(days=1)
 # certificates
@@ -58,7 +58,7 @@ class _Endless(Store):
 
     def __init__(self) -> None:
         super().__init__(SystemClock())
-        self._stock = Stock()
+        self._stock = StoredCertificates()
         self._now = SystemClock().now()
         self.count = 0
 

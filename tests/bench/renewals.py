@@ -35,7 +35,7 @@ async def bench_renewals(certificates: int, rounds: int) -> None:
 
 async def _measure(clock: MockClock, certificates: int, rounds: int) -> None:
     async with open_renewing() as renewing:
-        state = renewing.world.state
+        state = renewing.harness.state
         renewals = renewing.renewals
         renewing.room.full = 3600.0, "this is about looking, and not about ordering"
         for number in range(certificates):

@@ -19,7 +19,7 @@ from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.support.loopback_ring import Meter, open_rings
 from tests.support.map_replicas import everything, write
-from tests.support.stored_certificates import Stock
+from tests.support.stored_certificates import StoredCertificates
 
 _UPDATES = 200
 _PUSH_PULL = 30.0  # seconds between two exchanges that a node begins: memberlist's default for a LAN
@@ -27,7 +27,7 @@ _PUSH_PULL = 30.0  # seconds between two exchanges that a node begins: memberlis
 
 async def bench_rest(nodes: int, certificates: int, seconds: int) -> None:
     """Print the figures of nodes with real sockets on loopback addresses, all in this process."""
-    stock = Stock()
+    stock = StoredCertificates()
     values = [
         (f"certificate/{stock.secret(number).certificate.id.key}", json.dumps(stock.metadata(number)).encode())
         for number in range(certificates)

@@ -65,7 +65,7 @@ class Painted:
 
 
 async def bench_ui(rounds: int) -> None:
-    """Print the figures. Raises BenchFailed, PartFailed."""
+    """Print the figures. Raises BenchFailed, ProgramFailed."""
     say(f"ui: pages of an in-memory node, {_OVERVIEW_CERTIFICATES:,} and {_LIST_CERTIFICATES:,} certificates")
     for label, value in machine.description().items():
         say(f"  {label}: {value}")

@@ -68,13 +68,13 @@ def _issued_at(at: datetime, days: int, certificate: Certificate) -> Certificate
 def seed(api: Api, number: int) -> None:
     """Add the given number of certificates to the node."""
     for certificate in certificates(number, NOW):
-        api.world.state.certificates.put(certificate.id.key, certificate)
+        api.harness.state.certificates.put(certificate.id.key, certificate)
 
 
 def disturb(api: Api) -> None:
     """Add an example of every kind of failure, and some orders in progress."""
-    state = api.world.state
-    cluster = api.world.cluster
+    state = api.harness.state
+    cluster = api.harness.cluster
     records = [certificate for _, certificate in state.certificates.items()]
     for number, certificate in enumerate(records[:60]):
         if number < 40:
@@ -107,7 +107,7 @@ def disturb(api: Api) -> None:
         _attempt(api, certificate, outcome="running", steps=("ordered", "challenge presented"))
     requested = Certificate(owner="team01", issuer="test", domain="new.shop.example")
     _attempt(api, requested, outcome="failed", error="new.shop.example: the DNS provider refused the credentials")
-    api.world.issuer_health.record_check(
+    api.harness.issuer_health.record_check(
         "test", IssuerUnavailable("https://ca.test/dir does not answer: connection refused")
     )
     api.services.health.checker.latest = {"storage": "Vault is sealed (https://vault.example:8200)"}
@@ -123,7 +123,7 @@ def disturb(api: Api) -> None:
     )
     state.operations.put("3", operation)
     for _ in range(300):
-        record_issuance(api.world.budgets, "test", PlannedOrder(identifiers=records[0].identifiers))
+        record_issuance(api.harness.budgets, "test", PlannedOrder(identifiers=records[0].identifiers))
     cluster.put("pass/renewal", json.dumps(_round("node-1", "")).encode())
     cluster.put("pass/cleanup", json.dumps(_round("node-1", "the store does not answer")).encode())
 
@@ -150,7 +150,7 @@ def _attempt(api: Api, certificate: Certificate, steps: tuple[str, ...] = (), **
             "ended": began,
             "records": [{"name": f"_acme-challenge.{certificate.domain}", "value": "a3f1", "servers": [server]}],
         }
-    api.world.cluster.put(PREFIX + certificate.id.key, json.dumps([record]).encode())
+    api.harness.cluster.put(PREFIX + certificate.id.key, json.dumps([record]).encode())
 
 
 async def serve(number: int, situation: str) -> None:
@@ -161,7 +161,7 @@ async def serve(number: int, situation: str) -> None:
         if situation == "disorder":
             disturb(server.api)
         if situation == "leaderless":
-            server.api.world.cluster.leading = False
+            server.api.harness.cluster.leading = False
         say(server.url)
         await trio.sleep_forever()
 

@@ -26,12 +26,12 @@ from playwright.sync_api import (
 
 from tests.support.program import PATH, find_program
 
-PATIENCE = 60_000  # milliseconds; long enough for a busy machine
+WAIT_TIMEOUT_SECONDS = 60_000  # milliseconds; long enough for a busy machine
 DESKTOP: ViewportSize = {"width": 1280, "height": 900}
 TABLET: ViewportSize = {"width": 1024, "height": 768}
 PHONE: ViewportSize = {"width": 390, "height": 844}
 
-expect.set_options(timeout=PATIENCE)
+expect.set_options(timeout=WAIT_TIMEOUT_SECONDS)
 
 # It finds no host but this machine, and asks nothing by itself; small shared memory, as in containers, will do;
 # it draws without imitating a graphics card, which takes most of the CPU time of a page; and it leaves scripts as they
@@ -77,12 +77,12 @@ def start_chromium(playwright: Playwright, folder: Path, *extra_flags: str) -> B
         args=[*_FLAGS, *extra_flags],
         env=environ,
         chromium_sandbox=os.geteuid() != 0,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT_SECONDS,
     )
 
 
 @attrs.define(eq=False, slots=False)  # Playwright hangs something on whose methods it calls
-class Person:
+class BrowserUser:
     """A user with a browser page.
 
     `url` is the server without `/ui`. Statuses from 400 up are errors unless in `foreseen`.
@@ -94,9 +94,9 @@ class Person:
     foreseen: set[int] = attrs.field(factory=set)
 
     @classmethod
-    def at(cls, context: BrowserContext, url: str) -> Person:
+    def at(cls, context: BrowserContext, url: str) -> BrowserUser:
         """Open a page, and record all of its errors."""
-        context.set_default_timeout(PATIENCE)
+        context.set_default_timeout(WAIT_TIMEOUT_SECONDS)
         context.add_init_script(_COUNTING)
         person = cls(context.new_page(), url)
         context.on("console", person._hear)

@@ -9,30 +9,30 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, StorageState, sync_playwright
 
-from tests.browser.browser_user import DESKTOP, Person, start_chromium
+from tests.browser.browser_user import DESKTOP, BrowserUser, start_chromium
 from tests.browser.environment import Stage, open_stage
 from tests.browser.pages import SampleData, create_sample_data
-from tests.browser.server_thread import Backstage, backstage
+from tests.browser.server_thread import ServerThread, server_thread
 from tests.support.node import API_KEY
 
-NewPerson = Callable[..., Person]
+NewPerson = Callable[..., BrowserUser]
 
 
 @pytest.fixture(scope="package")
-def behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Backstage[Stage]]:
+def behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerThread[Stage]]:
     """The cluster, and the Trio thread in which it runs."""
-    with backstage(lambda: open_stage(tmp_path_factory.mktemp("stage"))) as opened:
+    with server_thread(lambda: open_stage(tmp_path_factory.mktemp("stage"))) as opened:
         yield opened
 
 
 @pytest.fixture(scope="package")
-def stage(behind: Backstage[Stage]) -> Stage:
+def stage(behind: ServerThread[Stage]) -> Stage:
     """The cluster."""
     return behind.value
 
 
 @pytest.fixture(scope="package")
-def furniture(behind: Backstage[Stage]) -> SampleData:
+def furniture(behind: ServerThread[Stage]) -> SampleData:
     """Sample data for the pages."""
     return behind.call(create_sample_data, behind.value)
 
@@ -49,13 +49,13 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 @pytest.fixture
 def new_person(browser: Browser, request: pytest.FixtureRequest) -> Iterator[NewPerson]:
     """A factory for users at a node or at `url`. Further arguments go to Playwright's `new_context`."""
-    people: list[Person] = []
+    people: list[BrowserUser] = []
     with ExitStack() as stack:
 
-        def make(url: str = "", **options: Any) -> Person:
+        def make(url: str = "", **options: Any) -> BrowserUser:
             context = browser.new_context(**{"viewport": DESKTOP, "locale": "en-GB", "timezone_id": "UTC", **options})
             stack.callback(context.close)
-            people.append(Person.at(context, url or request.getfixturevalue("stage").url))
+            people.append(BrowserUser.at(context, url or request.getfixturevalue("stage").url))
             return people[-1]
 
         yield make
@@ -70,10 +70,10 @@ def cookies() -> dict[tuple[str, str], StorageState]:
 
 
 @pytest.fixture
-def logged_in(new_person: NewPerson, cookies: dict[tuple[str, str], StorageState]) -> Callable[[str, str], Person]:
+def logged_in(new_person: NewPerson, cookies: dict[tuple[str, str], StorageState]) -> Callable[[str, str], BrowserUser]:
     """A factory for users who are logged in at a server with a secret, and have no page open."""
 
-    def make(url: str, secret: str) -> Person:
+    def make(url: str, secret: str) -> BrowserUser:
         if (url, secret) not in cookies:
             first = new_person(url)
             first.log_in(secret)
@@ -84,12 +84,12 @@ def logged_in(new_person: NewPerson, cookies: dict[tuple[str, str], StorageState
 
 
 @pytest.fixture
-def admin(logged_in: Callable[[str, str], Person], stage: Stage) -> Person:
+def admin(logged_in: Callable[[str, str], BrowserUser], stage: Stage) -> BrowserUser:
     """An administrator."""
     return logged_in(stage.url, API_KEY)
 
 
 @pytest.fixture
-def alice(logged_in: Callable[[str, str], Person], stage: Stage) -> Person:
+def alice(logged_in: Callable[[str, str], BrowserUser], stage: Stage) -> BrowserUser:
     """An owner with all scopes."""
     return logged_in(stage.url, stage.node.token)

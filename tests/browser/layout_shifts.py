@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 
 # Collects the elements that move without a preceding click or key press, once the page has finished rendering.
 _WATCH = """
@@ -24,12 +24,12 @@ window.moved = async () => {
 """
 
 
-def record_layout_shifts(person: Person) -> None:
+def record_layout_shifts(person: BrowserUser) -> None:
     """Record layout shifts in all pages opened from now on."""
     person.page.add_init_script(_WATCH)
 
 
-def find_layout_shifts(person: Person, address: str) -> list[str]:
+def find_layout_shifts(person: BrowserUser, address: str) -> list[str]:
     """Open a page as if by a link, and return the elements that have moved."""
     person.page.goto(f"{person.url}/ui/{address}", referer=person.page.url)
     return [f"moves: {one}" for one in person.page.evaluate("moved()")]

@@ -13,7 +13,7 @@ from quart import Quart
 
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from acme_manager.web.routes import UI_BLUEPRINTS
-from tests.browser.browser_user import PHONE, Person
+from tests.browser.browser_user import PHONE, BrowserUser
 from tests.browser.endpoints import add_checked_endpoint, build_endpoint_id
 from tests.browser.environment import Stage
 from tests.support.node import AS_ADMINISTRATOR
@@ -208,7 +208,7 @@ def owner_page_urls() -> dict[str, str]:
     }
 
 
-def at_provider(person: Person, name: str) -> Person:
+def at_provider(person: BrowserUser, name: str) -> BrowserUser:
     page = person.page
     if "login" not in page.url:
         person.go("login")
@@ -233,7 +233,7 @@ def list_page_paths() -> set[str]:
     return {path for path in paths if "/" not in path} - NO_PAGES
 
 
-def too_wide_for_phone(person: Person) -> list[str]:
+def too_wide_for_phone(person: BrowserUser) -> list[str]:
     """Return a violation if the open page scrolls horizontally at 400 % zoom or on a phone. Leaves it at that width."""
     problems = list[str]()
     for size in (ZOOMED, PHONE):

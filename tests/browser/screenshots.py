@@ -25,7 +25,7 @@ from playwright.sync_api import Browser, Page, ViewportSize, sync_playwright
 from tests.bench.figures import say
 from tests.browser.browser_user import start_chromium
 from tests.browser.demo import SHOP, open_demo, open_healthy_demo
-from tests.browser.server_thread import backstage
+from tests.browser.server_thread import server_thread
 from tests.browser.tour import visit_scenes
 from tests.browser.tour.harness import Scene, Visitors, show_variants
 from tests.support.node import API_KEY, AS_ADMINISTRATOR
@@ -60,7 +60,7 @@ def main(arguments: list[str]) -> None:
 
 
 def _capture_manual_pages(browser: Browser, open_cluster, pages: Mapping[str, str]) -> None:
-    with backstage(open_cluster) as demo, ExitStack() as stack:
+    with server_thread(open_cluster) as demo, ExitStack() as stack:
         steps = {"steps": ["issuer", "dns", "certificate", "host", "notifications"]}
         httpx.post(f"{demo.value.url}/api/v1/get-started", json=steps, headers=AS_ADMINISTRATOR).raise_for_status()
         admin = Visitors(browser, stack).add(demo.value.url, API_KEY)

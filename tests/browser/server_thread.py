@@ -16,7 +16,7 @@ Result = TypeVar("Result")
 
 
 @attrs.frozen(eq=False)
-class Backstage(Generic[T]):
+class ServerThread(Generic[T]):
     """An open resource, and the Trio run that holds it."""
 
     value: T
@@ -32,15 +32,15 @@ class Backstage(Generic[T]):
 
 
 @contextmanager
-def backstage(opening: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[Backstage[T]]:
+def server_thread(opening: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator[ServerThread[T]]:
     """Keep an async context manager open in its own thread. Its errors are raised in the calling thread."""
-    opened: queue.SimpleQueue[Backstage[T] | BaseException] = queue.SimpleQueue()
+    opened: queue.SimpleQueue[ServerThread[T] | BaseException] = queue.SimpleQueue()
     ending = trio.Event()
     failures: list[BaseException] = []
 
     async def hold() -> None:
         async with opening() as value:
-            opened.put(Backstage(value, trio.lowlevel.current_trio_token()))
+            opened.put(ServerThread(value, trio.lowlevel.current_trio_token()))
             await ending.wait()
 
     def run() -> None:
@@ -51,7 +51,7 @@ def backstage(opening: Callable[[], AbstractAsyncContextManager[T]]) -> Iterator
             opened.put(error)
 
     # Not a daemon thread: its child processes live only as long as the thread.
-    thread = threading.Thread(target=run, name="backstage")
+    thread = threading.Thread(target=run, name="server_thread")
     thread.start()
     found = opened.get()
     if isinstance(found, BaseException):

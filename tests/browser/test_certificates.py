@@ -12,15 +12,15 @@ from playwright.sync_api import FilePayload, Page, Route, expect
 
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.environment import Stage
 from tests.browser.pages import CERTIFICATES, ISSUED_HEADING, NOWHERE, SHOP, SampleData
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.browser.slow_ca import hold_next_finalization
 from tests.support.agent import Agent
 
 
-def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind: Backstage[Stage]) -> None:
+def test_request_renewal_and_revocation_show_live_progress(alice: BrowserUser, behind: ServerThread[Stage]) -> None:
     page = alice.page
     alice.go()
     alice.clicks()
@@ -63,7 +63,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
 
 
 def test_first_certificate_goes_from_empty_form_to_host(
-    admin: Person, behind: Backstage[Stage], tmp_path: Path
+    admin: BrowserUser, behind: ServerThread[Stage], tmp_path: Path
 ) -> None:
     page = admin.page
     admin.go("certificate-request")
@@ -103,7 +103,7 @@ def test_first_certificate_goes_from_empty_form_to_host(
     assert Path(chain).read_text().split() == (tmp_path / "host.example.test.fullchain.pem").read_text().split()
 
 
-def test_csr_is_loaded_from_file_in_any_encoding(alice: Person) -> None:
+def test_csr_is_loaded_from_file_in_any_encoding(alice: BrowserUser) -> None:
     alice.go("certificate-request")
     pem = "-----BEGIN CERTIFICATE REQUEST-----\nMIIB\n-----END CERTIFICATE REQUEST-----\n"
     der = b"\x30\x82\x01\x02"
@@ -113,7 +113,7 @@ def test_csr_is_loaded_from_file_in_any_encoding(alice: Person) -> None:
         expect(alice.page.locator("#in-csr")).to_have_value(text)
 
 
-def test_failing_zone_can_be_tested_from_its_alert(admin: Person, furniture: SampleData) -> None:
+def test_failing_zone_can_be_tested_from_its_alert(admin: BrowserUser, furniture: SampleData) -> None:
     page = admin.page
     admin.go("dns")
     admin.clicks()
@@ -130,7 +130,9 @@ def test_failing_zone_can_be_tested_from_its_alert(admin: Person, furniture: Sam
     expect(page.locator("#steps")).to_contain_text("removed")
 
 
-def test_certificates_move_to_another_ca_and_keep_their_identity(admin: Person, behind: Backstage[Stage]) -> None:
+def test_certificates_move_to_another_ca_and_keep_their_identity(
+    admin: BrowserUser, behind: ServerThread[Stage]
+) -> None:
     page = admin.page
     behind.call(request, behind.value, "moving.example.test")
     admin.go("operations")
@@ -148,7 +150,7 @@ def test_certificates_move_to_another_ca_and_keep_their_identity(admin: Person, 
     expect(page.get_by_text("web, moved from pebble")).to_be_visible()
 
 
-def test_snippets_use_browser_url_if_proxy_hides_it(admin: Person, stage: Stage, furniture: SampleData) -> None:
+def test_snippets_use_browser_url_if_proxy_hides_it(admin: BrowserUser, stage: Stage, furniture: SampleData) -> None:
     inside = "http://10.0.0.1:8989"
 
     def hide(route: Route) -> None:
@@ -183,7 +185,7 @@ def read_serial(page: Page) -> str:
     return page.locator("#details [data-copy]").first.get_attribute("data-copy") or ""
 
 
-def download_for_old_windows(person: Person) -> None:
+def download_for_old_windows(person: BrowserUser) -> None:
     page = person.page
     person.clicks()
     page.locator("#download-menu summary").click()
@@ -196,7 +198,7 @@ def download_for_old_windows(person: Person) -> None:
     page.get_by_role("link", name="Cancel").click()
 
 
-def revoke(person: Person) -> None:
+def revoke(person: BrowserUser) -> None:
     """Revoke the certificate, which requires a reason and the typed name."""
     page = person.page
     page.locator("#more-menu summary").click()
@@ -214,7 +216,7 @@ def revoke(person: Person) -> None:
 
 
 def test_selection_and_focus_survive_live_update(
-    admin: Person, behind: Backstage[Stage], furniture: SampleData
+    admin: BrowserUser, behind: ServerThread[Stage], furniture: SampleData
 ) -> None:
     page = admin.page
     admin.go("certificates?sort=domain")
@@ -234,7 +236,7 @@ def test_selection_and_focus_survive_live_update(
     expect(page.locator("#preview-details")).to_contain_text(SHOP["domain"])
 
 
-def test_private_key_pasted_into_search_is_never_sent_in_a_url(alice: Person) -> None:
+def test_private_key_pasted_into_search_is_never_sent_in_a_url(alice: BrowserUser) -> None:
     page, asked = alice.page, list[str]()
     alice.go("certificates")
     page.on("request", lambda request: asked.append(request.url))

@@ -5,14 +5,14 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 from tests.browser.axe import violations
-from tests.browser.browser_user import PHONE, Person
+from tests.browser.browser_user import PHONE, BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.support.node import API_KEY
 
 
-def test_dead_node_is_shown_without_reloading(admin: Person, behind: Backstage[Stage]) -> None:
+def test_dead_node_is_shown_without_reloading(admin: BrowserUser, behind: ServerThread[Stage]) -> None:
     page, cluster = admin.page, behind.value.cluster
     stopped_node = next(node for node in cluster.nodes if node not in {behind.value.leader, behind.value.node})
     admin.go()
@@ -41,7 +41,7 @@ def test_dead_node_is_shown_without_reloading(admin: Person, behind: Backstage[S
     assert admin.stayed()
 
 
-def test_sealed_vault_is_shown(new_person: NewPerson, behind: Backstage[Stage]) -> None:
+def test_sealed_vault_is_shown(new_person: NewPerson, behind: ServerThread[Stage]) -> None:
     person, bao = new_person(viewport=PHONE), behind.value.cluster.bao
     person.log_in(API_KEY)
     person.stay()

@@ -15,10 +15,10 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.errors import IssuanceFailed
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
-from tests.browser.browser_user import PHONE, Person
+from tests.browser.browser_user import PHONE, BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.pages import ISSUED_HEADING
-from tests.browser.server_thread import Backstage, backstage
+from tests.browser.server_thread import ServerThread, server_thread
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.socket_server import Server, open_server
 from tests.unit.services.harness import ALICE, NOW, certificate_params
@@ -38,7 +38,7 @@ async def open_office() -> AsyncIterator[Server]:
             raise IssuanceFailed("the CA says no")
 
     async with open_server(before=refuse) as server, audited(server.api):
-        world = server.api.world
+        harness = server.api.harness
         names = [f"shop{number:02}.example.com" for number in range(MANY)]
         for domain in (
             *names,
@@ -48,20 +48,20 @@ async def open_office() -> AsyncIterator[Server]:
             "late.example.com",
             "soon.example.com",
         ):
-            issued_record = await world.certificates.request(
+            issued_record = await harness.certificates.request(
                 ALICE, certificate_params(domain=domain, labels="env=prod")
             )
             left = {"late": timedelta(hours=-3), "soon": timedelta(days=5)}.get(domain.partition(".")[0])
             if left is not None:
                 changed = replace(issued_record.certificate, expires=format_go_time(NOW + left))
-                world.state.certificates.put(changed.id.key, changed)
+                harness.state.certificates.put(changed.id.key, changed)
                 failing = RenewalState(
                     leaf=changed.fingerprint, failures=3, error="no", retry_at=NOW + timedelta(hours=1)
                 )
-                world.state.renewals.put(changed.id.key, failing)
+                harness.state.renewals.put(changed.id.key, failing)
         refusing = True
         with pytest.raises(IssuanceFailed):
-            await world.certificates.request(
+            await harness.certificates.request(
                 ALICE, certificate_params(domain=REFUSED, san="www.example.com", labels="env=prod")
             )
         refusing = False
@@ -69,13 +69,13 @@ async def open_office() -> AsyncIterator[Server]:
 
 
 @pytest.fixture(scope="module")
-def office() -> Iterator[Backstage[Server]]:
-    with backstage(open_office) as opened:
+def office() -> Iterator[ServerThread[Server]]:
+    with server_thread(open_office) as opened:
         yield opened
 
 
 @pytest.fixture
-def anna(logged_in: Callable[[str, str], Person], office: Backstage[Server]) -> Person:
+def anna(logged_in: Callable[[str, str], BrowserUser], office: ServerThread[Server]) -> BrowserUser:
     """An administrator."""
     return logged_in(office.value.url, "admin")
 
@@ -84,7 +84,9 @@ def address_of(domain: str, page: str = "certificate") -> str:
     return f"{page}?owner=alice&issuer=test&domain={domain}"
 
 
-def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerson, office: Backstage[Server]) -> None:
+def test_phone_shows_expired_certificates_and_next_expiries(
+    new_person: NewPerson, office: ServerThread[Server]
+) -> None:
     person = new_person(office.value.url, viewport=PHONE)
     person.log_in("admin")
     person.go("certificates")
@@ -106,7 +108,7 @@ def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerso
     expect(person.page.locator("#status")).to_contain_text("soon.example.com")
 
 
-def test_search_accepts_common_spellings_and_expiring_filter_is_in_view(anna: Person) -> None:
+def test_search_accepts_common_spellings_and_expiring_filter_is_in_view(anna: BrowserUser) -> None:
     page, rows = anna.page, anna.page.locator("#certificate-list tbody tr")
     anna.go("certificates")
     page.get_by_role("searchbox").fill("münchen")
@@ -120,7 +122,7 @@ def test_search_accepts_common_spellings_and_expiring_filter_is_in_view(anna: Pe
     assert anna.clicks() == 0
 
 
-def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: Person) -> None:
+def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: BrowserUser) -> None:
     page = anna.page
     for action in ("Edit labels", "Replace"):
         anna.go("certificates?limit=100")
@@ -143,7 +145,7 @@ def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: Per
     expect(page.locator("#certificate-list tbody tr")).to_have_count(MANY)
 
 
-def test_selection_survives_search_pagination_and_navigation(anna: Person) -> None:
+def test_selection_survives_search_pagination_and_navigation(anna: BrowserUser) -> None:
     page, search, number = anna.page, anna.page.get_by_role("searchbox"), anna.page.locator("[data-selected-count]")
     anna.go("certificates")
     for found, name in enumerate(("shop01.example.com", "soon.example.com"), 1):
@@ -174,7 +176,7 @@ def test_selection_survives_search_pagination_and_navigation(anna: Person) -> No
     expect(page.get_by_role("heading", name="Replace 11 certificates?")).to_be_visible()
 
 
-def test_back_and_reload_restore_input_without_resubmitting(anna: Person) -> None:
+def test_back_and_reload_restore_input_without_resubmitting(anna: BrowserUser) -> None:
     page, hosts = anna.page, anna.page.get_by_role("link", name="Hosts", exact=True)
     anna.go("token-create")
     page.locator("#advanced > summary").click()
@@ -196,7 +198,7 @@ def test_back_and_reload_restore_input_without_resubmitting(anna: Person) -> Non
     expect(page.locator("[data-selected-count]")).to_have_text("1 selected")
 
 
-def test_key_compromise_preview_takes_two_clicks(anna: Person) -> None:
+def test_key_compromise_preview_takes_two_clicks(anna: BrowserUser) -> None:
     page = anna.page
     anna.go("operations")
     page.get_by_role("link", name="Private keys were compromised").click()
@@ -206,7 +208,7 @@ def test_key_compromise_preview_takes_two_clicks(anna: Person) -> None:
     assert anna.clicks() == 2
 
 
-def test_deletion_is_undone_with_one_click_and_audited_with_owner(anna: Person) -> None:
+def test_deletion_is_undone_with_one_click_and_audited_with_owner(anna: BrowserUser) -> None:
     page = anna.page
     anna.go(address_of("gone.example.com"))
     page.locator("#more-menu summary").click()
@@ -222,7 +224,7 @@ def test_deletion_is_undone_with_one_click_and_audited_with_owner(anna: Person) 
     assert anna.clicks() == 3
 
 
-def test_edits_survive_concurrent_tab_and_session_expiry(anna: Person) -> None:
+def test_edits_survive_concurrent_tab_and_session_expiry(anna: BrowserUser) -> None:
     page, other = anna.page, anna.page.context.new_page()
     address = address_of("edited.example.com", "certificate-update")
     anna.go(address)
@@ -249,7 +251,7 @@ def save(page: Page, labels: str) -> None:
     page.get_by_role("button", name="Save changes").click()
 
 
-def test_failed_request_is_corrected_in_its_form(anna: Person) -> None:
+def test_failed_request_is_corrected_in_its_form(anna: BrowserUser) -> None:
     page = anna.page
     anna.go(address_of(REFUSED))
     page.get_by_role("link", name="Edit the request").click()
@@ -262,7 +264,7 @@ def test_failed_request_is_corrected_in_its_form(anna: Person) -> None:
 
 
 def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
-    new_person: NewPerson, office: Backstage[Server]
+    new_person: NewPerson, office: ServerThread[Server]
 ) -> None:
     alice = new_person(office.value.url)
     page = alice.page
@@ -285,7 +287,7 @@ def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     assert alice.clicks() == 4
 
 
-def test_form_for_the_first_receiver_is_two_clicks_away(anna: Person) -> None:
+def test_form_for_the_first_receiver_is_two_clicks_away(anna: BrowserUser) -> None:
     anna.go()
     anna.page.get_by_role("link", name="Notifications", exact=True).click()
     anna.page.get_by_role("link", name="Add a receiver").click()
@@ -293,8 +295,8 @@ def test_form_for_the_first_receiver_is_two_clicks_away(anna: Person) -> None:
     assert anna.clicks() == 2
 
 
-def test_startup_page_reloads_when_state_is_loaded(anna: Person, office: Backstage[Server]) -> None:
-    state = office.value.api.world.state
+def test_startup_page_reloads_when_state_is_loaded(anna: BrowserUser, office: ServerThread[Server]) -> None:
+    state = office.value.api.harness.state
     loaded = state.loaded
 
     def begin() -> None:
@@ -315,7 +317,7 @@ def test_startup_page_reloads_when_state_is_loaded(anna: Person, office: Backsta
 
 
 @pytest.mark.parametrize(("width", "height"), [(1440, 800), (390, 800)])
-def test_button_of_each_creation_form_is_in_view(anna: Person, width: int, height: int) -> None:
+def test_button_of_each_creation_form_is_in_view(anna: BrowserUser, width: int, height: int) -> None:
     anna.page.set_viewport_size({"width": width, "height": height})
     for address in ("certificate-request", "certificate-import", "endpoint-form", "host-add", "token-create"):
         anna.go(address)

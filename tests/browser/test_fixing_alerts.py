@@ -10,10 +10,10 @@ import attrs
 from playwright.sync_api import expect
 
 from acme_manager.domain.times import to_unix_milliseconds
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.environment import Stage
 from tests.browser.pages import CERTIFICATES
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.fakes.secrets import DAY, secret
 from tests.support.node import AS_ADMINISTRATOR
 from tests.support.servers.dns_server import zone_file
@@ -53,7 +53,9 @@ async def add_zone(stage: Stage, zone: str) -> None:
     await attrs.evolve(dns, zones=(zone,)).ready()
 
 
-def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, behind: Backstage[Stage]) -> None:
+def test_alerts_are_visible_immediately_and_fixed_with_one_click(
+    admin: BrowserUser, behind: ServerThread[Stage]
+) -> None:
     behind.call(neglect, behind.value)
     page, problems = admin.page, admin.page.locator("#alerts")
     admin.go()

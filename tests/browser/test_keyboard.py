@@ -7,11 +7,11 @@ import re
 from playwright.sync_api import Locator, Page, expect
 
 from tests.browser.axe import violations
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.pages import ISSUED_HEADING, SHOP, SampleData
 
 
-def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person, furniture: SampleData) -> None:
+def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: BrowserUser, furniture: SampleData) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -33,7 +33,7 @@ def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person, f
     expect(summary).to_be_focused()
 
 
-def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furniture: SampleData) -> None:
+def test_partial_name_is_found_from_any_page_by_keyboard(admin: BrowserUser, furniture: SampleData) -> None:
     assert furniture
     page, search = admin.page, admin.page.get_by_label("Search everything")
     admin.go("certificates")
@@ -68,7 +68,7 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furnitur
     expect(page.get_by_role("heading", name="Audit log")).to_be_visible()
 
 
-def test_main_menu_entries_are_consecutive_tab_stops(admin: Person) -> None:
+def test_main_menu_entries_are_consecutive_tab_stops(admin: BrowserUser) -> None:
     page = admin.page
     admin.go()
     links = page.get_by_role("navigation", name="Main").get_by_role("link").all()
@@ -78,7 +78,7 @@ def test_main_menu_entries_are_consecutive_tab_stops(admin: Person) -> None:
         page.keyboard.press("Tab")
 
 
-def test_certificate_is_requested_without_a_mouse(alice: Person) -> None:
+def test_certificate_is_requested_without_a_mouse(alice: BrowserUser) -> None:
     page = alice.page
     alice.go("certificate-request")
     page.get_by_role("textbox", name="Domains").focus()

@@ -9,11 +9,11 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Route, expect
 
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
 from tests.browser.pages import NOWHERE, SHOP, SampleData, issue_certificate
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 
 NARROW = {"width": 1000, "height": 800}
 MINUTE = 60  # seconds; a page is updated that often even if nothing happens
@@ -21,7 +21,7 @@ ROUTE_TIMEOUT_SECONDS = 30
 COLUMNS = "domain,name,san,issuer,expires,due,labels,challenge,key_type,issued,serial"
 
 
-def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin: Person) -> None:
+def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin: BrowserUser) -> None:
     page = admin.page
     page.add_init_script("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
     page.clock.install()
@@ -59,7 +59,7 @@ def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin:
 
 
 def test_live_update_keeps_scroll_position_and_selection(
-    alice: Person, behind: Backstage[Stage], furniture: SampleData
+    alice: BrowserUser, behind: ServerThread[Stage], furniture: SampleData
 ) -> None:
     assert furniture
     page = alice.page
@@ -80,7 +80,7 @@ def test_live_update_keeps_scroll_position_and_selection(
     assert page.evaluate(state) == [place, ""]
 
 
-def held_update(person: Person, old: str, new: str) -> Callable[[], None]:
+def held_update(person: BrowserUser, old: str, new: str) -> Callable[[], None]:
     """Open the audit log with a paused clock, and return a function that updates it, replacing `old` with `new`."""
     page, updates = person.page, list[Route]()
     page.clock.install(time=0)
@@ -104,7 +104,7 @@ def held_update(person: Person, old: str, new: str) -> Callable[[], None]:
     return update
 
 
-def test_live_update_waits_while_the_mouse_moves(admin: Person) -> None:
+def test_live_update_waits_while_the_mouse_moves(admin: BrowserUser) -> None:
     page = admin.page
     update = held_update(admin, "Today", "This day")
     page.mouse.move(300, 300)
@@ -114,7 +114,7 @@ def test_live_update_waits_while_the_mouse_moves(admin: Person) -> None:
     expect(page.get_by_role("link", name="This day")).to_be_visible()
 
 
-def test_stale_preflight_results_are_not_shown(alice: Person) -> None:
+def test_stale_preflight_results_are_not_shown(alice: BrowserUser) -> None:
     page, old = alice.page, '<p id="preflight-results">of the old name</p>'
     page.clock.install(time=0)
     page.clock.pause_at(1)
@@ -140,7 +140,7 @@ def test_stale_preflight_results_are_not_shown(alice: Person) -> None:
 
 
 @pytest.mark.parametrize("tab", ["same", "new"])
-def test_click_works_if_page_updates_while_button_is_pressed(admin: Person, tab: str) -> None:
+def test_click_works_if_page_updates_while_button_is_pressed(admin: BrowserUser, tab: str) -> None:
     page = admin.page
     update = held_update(admin, "Today", " Today ")
     page.get_by_role("link", name="Today").hover()
@@ -157,7 +157,7 @@ def test_click_works_if_page_updates_while_button_is_pressed(admin: Person, tab:
     opened.value.finished()
 
 
-def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, furniture: SampleData) -> None:
+def test_input_typed_before_script_loads_is_searched_and_checked(alice: BrowserUser, furniture: SampleData) -> None:
     assert furniture
     page, scripts = alice.page, list[Route]()
     page.route("**/app.js*", lambda route: scripts.append(route))  # noqa: PLW0108 as above
@@ -173,7 +173,7 @@ def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, 
         expect(page.locator(shown)).to_be_visible()
 
 
-def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: SampleData) -> None:
+def test_shared_link_does_not_change_saved_columns(alice: BrowserUser, furniture: SampleData) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -189,7 +189,7 @@ def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: Sam
     assert "remember" not in link
 
 
-def test_enter_during_ime_composition_opens_nothing(alice: Person, furniture: SampleData) -> None:
+def test_enter_during_ime_composition_opens_nothing(alice: BrowserUser, furniture: SampleData) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -219,7 +219,7 @@ def test_dates_match_the_page_language_in_every_locale(
 
 
 def test_open_alert_and_focus_survive_live_update(
-    alice: Person, behind: Backstage[Stage], furniture: SampleData
+    alice: BrowserUser, behind: ServerThread[Stage], furniture: SampleData
 ) -> None:
     assert furniture
     page = alice.page
@@ -235,7 +235,7 @@ def test_open_alert_and_focus_survive_live_update(
     expect(dismiss).to_be_focused()
 
 
-def test_page_updates_when_proxy_buffers_events(alice: Person, behind: Backstage[Stage]) -> None:
+def test_page_updates_when_proxy_buffers_events(alice: BrowserUser, behind: ServerThread[Stage]) -> None:
     alice.page.clock.install()
     alice.page.route("**/ui/events**", lambda _: None)
     alice.go("certificates?q=held")

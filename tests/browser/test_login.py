@@ -6,7 +6,7 @@ import re
 
 from playwright.sync_api import expect
 
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
 from tests.support.node import API_KEY
@@ -37,7 +37,7 @@ def test_wrong_credentials_are_refused_with_a_reason(new_person: NewPerson) -> N
     person.log_in(API_KEY)
 
 
-def test_logged_out_user_is_redirected_to_login_and_back(alice: Person, stage: Stage) -> None:
+def test_logged_out_user_is_redirected_to_login_and_back(alice: BrowserUser, stage: Stage) -> None:
     page = alice.page
     alice.go("find")  # a page without live updates, which would redirect to the login automatically
     page.context.clear_cookies()

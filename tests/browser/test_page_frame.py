@@ -10,19 +10,19 @@ from playwright.sync_api import expect
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.browser_user import PHONE
 from tests.browser.conftest import NewPerson
-from tests.browser.server_thread import Backstage, backstage
+from tests.browser.server_thread import ServerThread, server_thread
 from tests.unit.api.socket_server import Server, open_server
 
 CONNECTION_LOST = "Connection lost. Reload the page."
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[Backstage[Server]]:
-    with backstage(open_server) as opened:
+def server() -> Iterator[ServerThread[Server]]:
+    with server_thread(open_server) as opened:
         yield opened
 
 
-def test_phone_menu_and_toasts_work_without_javascript(new_person: NewPerson, server: Backstage[Server]) -> None:
+def test_phone_menu_and_toasts_work_without_javascript(new_person: NewPerson, server: ServerThread[Server]) -> None:
     person = new_person(server.value.url, viewport=PHONE, java_script_enabled=False)
     page = person.page
     person.log_in("admin")
@@ -37,7 +37,7 @@ def test_phone_menu_and_toasts_work_without_javascript(new_person: NewPerson, se
 
 
 def test_toast_closes_and_lost_connection_is_shown_until_it_is_back(
-    new_person: NewPerson, server: Backstage[Server]
+    new_person: NewPerson, server: ServerThread[Server]
 ) -> None:
     person = new_person(server.value.url)
     page = person.page

@@ -16,7 +16,7 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from tests.browser.axe import check_many, violations
-from tests.browser.browser_user import DESKTOP, PHONE, TABLET, Person
+from tests.browser.browser_user import DESKTOP, PHONE, TABLET, BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
 from tests.browser.layout_shifts import find_layout_shifts, record_layout_shifts
@@ -31,7 +31,7 @@ from tests.browser.pages import (
     owner_page_urls,
     too_wide_for_phone,
 )
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.support.node import API_KEY
 from tests.support.page_checkers import HTML_CODESNIFFER
 
@@ -48,7 +48,7 @@ STILL = {"reduced_motion": "reduce"}  # colours that fade have no contrast to me
 FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script formats times for the viewer
 
 
-def test_axe_detects_violations(admin: Person) -> None:
+def test_axe_detects_violations(admin: BrowserUser) -> None:
     check_many(admin.page)
     admin.go()
     # Outside of the region that live updates replace.
@@ -114,7 +114,7 @@ def test_admin_pages_have_no_violations(
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_host_error_and_host_name_both_have_room(admin: Person, furniture: SampleData) -> None:
+def test_host_error_and_host_name_both_have_room(admin: BrowserUser, furniture: SampleData) -> None:
     admin.go("hosts")
     label = '<span class="status">Old certificate installed</span>'
     wrong = f"(cell) => cell.innerHTML += '{label} {'shows a certificate of another serial ' * 5}'"
@@ -123,7 +123,7 @@ def test_host_error_and_host_name_both_have_room(admin: Person, furniture: Sampl
 
 
 def test_long_name_causes_no_horizontal_overflow(
-    alice: Person, behind: Backstage[Stage], furniture: SampleData
+    alice: BrowserUser, behind: ServerThread[Stage], furniture: SampleData
 ) -> None:
     assert furniture
     name = f"{'a' * 63}.{'b' * 63}.example.test"
@@ -134,7 +134,7 @@ def test_long_name_causes_no_horizontal_overflow(
         assert too_wide_for_phone(alice) == [], page
 
 
-def test_long_owners_and_labels_do_not_overflow_the_card(admin: Person, behind: Backstage[Stage]) -> None:
+def test_long_owners_and_labels_do_not_overflow_the_card(admin: BrowserUser, behind: ServerThread[Stage]) -> None:
     async def keep(stage: Stage) -> None:
         token = await stage.node.new_token("operations-department-of-the-northern-region")
         request_body = {"issuer": "pebble", "domain": "north.example.test", "labels": f"team=north,note={'long-' * 12}"}
@@ -240,12 +240,12 @@ def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson
         )
 
 
-def seen_on_phone(person: Person) -> list[str]:
+def seen_on_phone(person: BrowserUser) -> list[str]:
     """Return the violations of the open page at phone width."""
     return too_wide_for_phone(person) + violations(person.page)
 
 
-def crowded(person: Person) -> list[str]:
+def crowded(person: BrowserUser) -> list[str]:
     """Return the tables and host rows that overflow in half a window, or at the minimum width of a wider layout."""
     problems = list[str]()
     if not person.page.locator(".card table, td .nowrap code, #host-list tbody th").count():

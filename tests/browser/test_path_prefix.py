@@ -34,7 +34,7 @@ def test_ui_works_below_a_path_prefix_on_any_node(new_person: NewPerson, stage: 
 
 
 def test_help_opens_the_manual_and_its_search_works(new_person: NewPerson, stage: Stage) -> None:
-    """A `Person` also fails the test on a request to another host, and on a violation of the security policy."""
+    """A `BrowserUser` also fails the test on a request to another host, and on a violation of the security policy."""
     manual_site.build()
     person = new_person(stage.below)
     page = person.page

@@ -8,13 +8,13 @@ from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.pages import too_wide_for_phone
-from tests.browser.server_thread import backstage
+from tests.browser.server_thread import server_thread
 from tests.support.mutual_tls import mutual_tls
 from tests.support.node import API_KEY
 
 
 def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tmp_path):
-    with backstage(lambda: mutual_tls(tmp_path, embedded=True)) as behind:
+    with server_thread(lambda: mutual_tls(tmp_path, embedded=True)) as behind:
         site = behind.value
         client = behind.call(site.issue, "worker")
         person = new_person(site.node.url)

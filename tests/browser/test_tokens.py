@@ -7,16 +7,16 @@ from playwright.sync_api import expect
 
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.environment import Stage
 from tests.browser.pages import OTHER_NAMES, SHOP, SampleData
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.support.node import AS_ADMINISTRATOR
 
 METADATA = "/api/v1/certificate/metadata"
 
 
-def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backstage[Stage]) -> None:
+def test_token_is_shown_once_works_and_is_revoked(admin: BrowserUser, behind: ServerThread[Stage]) -> None:
     page = admin.page
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     admin.go()
@@ -61,7 +61,9 @@ def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backsta
     assert status_with(behind, secret) == httpx.codes.UNAUTHORIZED
 
 
-def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Stage], furniture: SampleData) -> None:
+def test_todays_changes_are_two_clicks_away(
+    admin: BrowserUser, behind: ServerThread[Stage], furniture: SampleData
+) -> None:
     assert furniture
 
     async def change() -> None:
@@ -84,7 +86,7 @@ def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Sta
     assert admin.clicks() == 2
 
 
-def test_invalid_form_marks_field_and_keeps_input(admin: Person) -> None:
+def test_invalid_form_marks_field_and_keeps_input(admin: BrowserUser) -> None:
     page = admin.page
     admin.go("token-create")
     page.get_by_label("View", exact=True).check()
@@ -99,7 +101,7 @@ def test_invalid_form_marks_field_and_keeps_input(admin: Person) -> None:
     expect(page.get_by_label("Owner")).to_be_focused()
 
 
-def status_with(behind: Backstage[Stage], token: str) -> int:
+def status_with(behind: ServerThread[Stage], token: str) -> int:
     async def ask() -> int:
         async with behind.value.node.client(token) as client:
             return (await client.get(METADATA)).status_code

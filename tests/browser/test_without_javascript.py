@@ -10,12 +10,12 @@ from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
 from tests.browser.pages import ISSUED_HEADING
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.browser.slow_ca import hold_next_finalization
 
 
 def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
-    new_person: NewPerson, behind: Backstage[Stage]
+    new_person: NewPerson, behind: ServerThread[Stage]
 ) -> None:
     person = new_person(java_script_enabled=False)
     page = person.page

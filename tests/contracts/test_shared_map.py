@@ -36,7 +36,7 @@ async def node(
             rng=random.Random(1),
         ) as ring:
             with trio.fail_after(60):
-                while not ring.is_leader():  # noqa: ASYNC110 nothing else happens in this world
+                while not ring.is_leader():  # noqa: ASYNC110 nothing else happens in this harness
                     await trio.sleep(0.1)
             yield ring
 

@@ -19,7 +19,7 @@ from tests.bench.figures import say
 from tests.dev_cluster.status import describe, fetch_all_statuses
 from tests.support.cluster import Cluster, open_cluster
 from tests.support.node import API_KEY, Node
-from tests.support.program import PartFailed
+from tests.support.program import ProgramFailed
 
 _POLL_INTERVAL_SECONDS = 0.5
 _MAX_NODES = 9
@@ -57,7 +57,7 @@ def main(arguments: list[str]) -> int:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     try:
         trio.run(run_until_signal, count)
-    except PartFailed as error:
+    except ProgramFailed as error:
         sys.stderr.write(f"scripts/dev-cluster: {error}\n")
         return 1
     return 0
@@ -137,7 +137,7 @@ async def _restart(nodes: Sequence[Node], word: str) -> None:
         say(f"starting {node.name}")
         try:
             await node.start(ready=False)
-        except PartFailed as error:
+        except ProgramFailed as error:
             say(str(error))
 
 

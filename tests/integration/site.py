@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_
 from acme_manager.domain.certificates.names import parse_identifier
 from tests.support.faults import FaultProxy, fault_proxy
 from tests.support.node import Node, node
-from tests.support.program import PATIENCE, steady_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, steady_port
 from tests.support.servers.bind import bind
 from tests.support.servers.dns_server import DnsServer
 from tests.support.servers.openbao import OpenBao, openbao
@@ -113,7 +113,7 @@ async def nothing_left(site: Site, *hosts: str) -> None:
     assert await site.bao.keys("certificates/.acme-manager/orders") == []
 
 
-async def eventually(holds: Callable[[], Awaitable[object]], within: float = PATIENCE) -> None:
+async def eventually(holds: Callable[[], Awaitable[object]], within: float = WAIT_TIMEOUT_SECONDS) -> None:
     """Wait until a condition in another process holds. Raises trio.TooSlowError otherwise."""
     pause = 0.05
     with trio.fail_after(within):

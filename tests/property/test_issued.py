@@ -115,7 +115,7 @@ class Server:
 
 
 @attrs.define
-class World:
+class Harness:
     """Some hosts, and an operation that replaces everything after 100 days, and revokes what it may."""
 
     chance: random.Random
@@ -181,23 +181,23 @@ class World:
         assert displayed == (host.names, f"{host.key}-256", host.account), "the inventory shows something else"
 
 
-def live(chance: random.Random) -> World:
+def live(chance: random.Random) -> Harness:
     """Live through some months."""
-    world = World(chance)
+    harness = Harness(chance)
     for _ in range(4):
         account, names, key = chance.choice("ab"), chance.choice(NAMES), chance.choice(["RSA", "ECDSA"])
-        world.hosts.append(Host(account=account, names=names, key=key, sends_replaces=chance.random() < 0.6))
+        harness.hosts.append(Host(account=account, names=names, key=key, sends_replaces=chance.random() < 0.6))
     for day in range(200):
-        world.began = 100 * DAY if day >= 100 else 0
-        for host in tuple(world.hosts):
-            world.act(host, day * DAY)
-        world.revoke_replaced()
-        for host in world.hosts:
+        harness.began = 100 * DAY if day >= 100 else 0
+        for host in tuple(harness.hosts):
+            harness.act(host, day * DAY)
+        harness.revoke_replaced()
+        for host in harness.hosts:
             if host.serves:
-                world.check(host)
-    late = [host for host in world.hosts if world.server.issued[host.serves].issued_at < world.began]
+                harness.check(host)
+    late = [host for host in harness.hosts if harness.server.issued[host.serves].issued_at < harness.began]
     assert not late, "the replacement has not reached everybody"
-    return world
+    return harness
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -58,7 +58,7 @@ class Job:
         return len(self.issued) % 2 == 1  # every other renewal, so that the CA sees both kinds
 
 
-class World:
+class Harness:
     """Nodes that lead one after the other, each with a clock a little off, and the CA."""
 
     def __init__(self, *, obedient: bool = True) -> None:
@@ -146,12 +146,12 @@ def crowd() -> list[Job]:
 
 
 def test_weeks_of_thousands_of_names_pass_with_few_refusals() -> None:
-    world, short_lived, one_domain = World(), fleet(), crowd()
+    harness, short_lived, one_domain = Harness(), fleet(), crowd()
     greedy = Job(("greedy.example",), SECOND)
     broken = [Job((f"broken{n}.example",), DAY, works=False) for n in range(2)]
-    world.run([*short_lived, *one_domain, greedy, *broken], 21 * DAY)
+    harness.run([*short_lived, *one_domain, greedy, *broken], 21 * DAY)
 
-    assert list_excessive_refusals(world.ca.refusals) == []
+    assert list_excessive_refusals(harness.ca.refusals) == []
     assert min(len(job.issued) for job in short_lived) >= 3
     # Nor is much given away: what the limits allow is used.
     first_hours = sum(job.issued[0] < START + 3 * HOUR for job in [*short_lived, *one_domain])
@@ -162,6 +162,6 @@ def test_weeks_of_thousands_of_names_pass_with_few_refusals() -> None:
 
 
 def test_client_without_budgets_is_refused() -> None:
-    world = World(obedient=False)
-    world.run(crowd(), HOUR / 2)
-    assert len(world.ca.refusals) > 10
+    harness = Harness(obedient=False)
+    harness.run(crowd(), HOUR / 2)
+    assert len(harness.ca.refusals) > 10

@@ -30,7 +30,7 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.ca_quirks import CaQuirks
 from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.issuance.harness import open_test_issuer
-from tests.unit.services.harness import ALICE, NOW, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ANNA = AuditOrigin(actor="oidc anna")
@@ -83,17 +83,17 @@ class Ca(FakeCa):
         return answer
 
 
-async def revoke_with_its_key(world: World) -> None:
-    certificate = world.certificates.get_metadata(EXAMPLE)
-    (match,) = await world.removal.revocations.find_by_serial(certificate.serial, [EXAMPLE])
-    await world.removal.revoke_version(match, None, key_compromised=True)
+async def revoke_with_its_key(harness: Harness) -> None:
+    certificate = harness.certificates.get_metadata(EXAMPLE)
+    (match,) = await harness.removal.revocations.find_by_serial(certificate.serial, [EXAMPLE])
+    await harness.removal.revoke_version(match, None, key_compromised=True)
 
 
 @attrs.frozen(kw_only=True)
 class Errand:
     """A client's request, which is repeated after the leader's death. `there`: whether a certificate existed before."""
 
-    ask: Callable[[World], Awaitable[object]]
+    ask: Callable[[Harness], Awaitable[object]]
     there: bool = True
     csrs: int  # that the CA gets in all, however often its leader dies
     revoked: int = 0  # certificates
@@ -103,33 +103,33 @@ class Errand:
 
 
 ERRANDS: Mapping[str, Errand] = {
-    "new": Errand(ask=lambda world: world.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
+    "new": Errand(ask=lambda harness: harness.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
     "new at a slow CA": Errand(
-        ask=lambda world: world.certificates.request(ALICE, certificate_params()),
+        ask=lambda harness: harness.certificates.request(ALICE, certificate_params()),
         there=False,
         csrs=1,
         habits=CaQuirks(validating=300, processing=600),
         max_default_deaths=14,  # polling a slow CA has hundreds of similar instants
     ),
     "update that revokes": Errand(
-        ask=lambda world: world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True)),
+        ask=lambda harness: harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True)),
         csrs=2,
         revoked=1,
     ),
     "deletion that revokes": Errand(
-        ask=lambda world: world.removal.delete(EXAMPLE, revoke=True), csrs=1, revoked=1, ends=True
+        ask=lambda harness: harness.removal.delete(EXAMPLE, revoke=True), csrs=1, revoked=1, ends=True
     ),
     "revocation with its key": Errand(ask=revoke_with_its_key, csrs=1, revoked=1, ends=True),
 }
 
 
-async def check_audit_log(world: World, errand: Errand, ca: Ca) -> None:
+async def check_audit_log(harness: Harness, errand: Errand, ca: Ca) -> None:
     """Check that each certificate that the CA has issued or revoked has one entry, which names the requester."""
-    async with run_in_background(partial(world.audit, 1)):
+    async with run_in_background(partial(harness.audit, 1)):
         await trio.sleep(10)
-        await world.removal.revocations.run_once()  # the leader's periodic worker
+        await harness.removal.revocations.run_once()  # the leader's periodic worker
         await trio.sleep(10)
-    entries = (await world.audit.search(AuditSearchCriteria(), limit=100)).entries
+    entries = (await harness.audit.search(AuditSearchCriteria(), limit=100)).entries
     issued = [entry.serial for entry in entries if entry.action == "certificate.issue"]
     assert len(issued) == len(set(issued)) == errand.csrs
     leaves = {
@@ -148,11 +148,11 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     ca, storage, account, cluster = Ca(today=NOW), Storage(FixedClock()), MemoryStorage(FixedClock()), SingleNode()
     async with (
         open_test_issuer(ca, storage=account) as issuer,
-        open_world(storage, ca=issuer, cluster=cluster) as world,
+        open_harness(storage, ca=issuer, cluster=cluster) as harness,
     ):  # type: ignore[arg-type]
         if errand.there:
             with acting_for(ANNA):
-                await world.certificates.request(ALICE, certificate_params())
+                await harness.certificates.request(ALICE, certificate_params())
         ca.habits = errand.habits
         ca.death = storage.death = death = Death(fatal)
         async with trio.open_nursery() as nursery:
@@ -162,7 +162,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
                     while True:
                         with suppress(OrderInProgress):
                             with acting_for(ANNA):
-                                await errand.ask(world)
+                                await errand.ask(harness)
                             break
                         await trio.sleep(60)
                 death.dead.set()
@@ -177,25 +177,25 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     cluster = cluster if others else SingleNode()
     async with (
         open_test_issuer(ca, storage=account) as issuer,
-        open_world(storage, ca=issuer, cluster=cluster) as world,
+        open_harness(storage, ca=issuer, cluster=cluster) as harness,
     ):  # type: ignore[arg-type]
-        await world.removal.finish_pending_revocations()
+        await harness.removal.finish_pending_revocations()
         await trio.sleep(HOUR)
-        present = world.state.certificates.get(EXAMPLE.key)
+        present = harness.state.certificates.get(EXAMPLE.key)
         if errand.ends and present is not None:
             assert not ca.revoked or present.revoked_at, "it was revoked, and is still served"
         with acting_for(ANNA), suppress(CertificateExists, CertificateNotFound, OrderInProgress):
-            await errand.ask(world)
+            await errand.ask(harness)
         await trio.sleep(HOUR)
         if errand is ERRANDS["revocation with its key"]:
-            assert world.certificates.get_metadata(EXAMPLE).revoked_at
+            assert harness.certificates.get_metadata(EXAMPLE).revoked_at
         left = [*cluster.items("challenge/")]
         for folder in ("orders", "deletions", "revocations"):
             left += await storage.list(f"certificates/.acme-manager/{folder}")
         assert left == []
         assert ca.count("finalize") == errand.csrs
         assert len({revocation["certificate"] for revocation in ca.revoked}) == errand.revoked
-        await check_audit_log(world, errand, ca)
+        await check_audit_log(harness, errand, ca)
     return death.at
 
 

@@ -15,7 +15,7 @@ from tests.support.faults import FaultProxy, fault_proxy
 from tests.support.namespace_hosts import Network
 from tests.support.network_location import Place
 from tests.support.node import Node, new_node
-from tests.support.program import PATIENCE, steady_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, steady_port
 from tests.support.servers.bind import bind
 from tests.support.servers.dns_server import DnsServer
 from tests.support.servers.openbao import OpenBao, openbao
@@ -65,14 +65,14 @@ class Cluster:
                 nursery.start_soon(ask, node)
         return next((node for node in running if reported == {node.name}), None)
 
-    async def wait_for_leader(self, among: Collection[Node] = (), *, within: float = PATIENCE) -> Node:
+    async def wait_for_leader(self, among: Collection[Node] = (), *, within: float = WAIT_TIMEOUT_SECONDS) -> Node:
         """Wait until all running nodes, or the given ones, agree on a leader. Raises trio.TooSlowError."""
         with trio.fail_after(within):
             while (leader := await self.leader(among)) is None:  # noqa: ASYNC110 nodes set no events of ours
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
         return leader
 
-    async def wait_until_formed(self, *, within: float = PATIENCE) -> Node:
+    async def wait_until_formed(self, *, within: float = WAIT_TIMEOUT_SECONDS) -> Node:
         """Wait until the nodes agree on a leader and all are voters, and return the leader.
 
         Raises trio.TooSlowError.

@@ -23,7 +23,7 @@ from acme_manager.net.pool import HttpConnectionPool, parse_url, read_response_b
 from acme_manager.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.network_location import here
-from tests.support.program import LOOPBACK, PATIENCE
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 
 Headers = tuple[tuple[bytes, bytes], ...]
 _HOP_BY_HOP = {b"connection", b"keep-alive", b"transfer-encoding", b"content-length", b"upgrade"}
@@ -32,7 +32,7 @@ _BROKEN = (
     trio.ClosedResourceError,
     httpx.TransportError,
 )
-_TIMEOUT_EXTENSION = {"timeout": dict.fromkeys(("connect", "read", "write", "pool"), PATIENCE)}
+_TIMEOUT_EXTENSION = {"timeout": dict.fromkeys(("connect", "read", "write", "pool"), WAIT_TIMEOUT_SECONDS)}
 
 
 class HungUp(Exception):

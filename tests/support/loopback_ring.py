@@ -16,7 +16,7 @@ from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.ring.types import Address
 from tests.fakes.fences import MemoryFence
-from tests.support.program import EVERYWHERE, PATIENCE, free_port
+from tests.support.program import EVERYWHERE, WAIT_TIMEOUT_SECONDS, free_port
 
 
 @attrs.define
@@ -85,10 +85,10 @@ async def open_rings(count: int, meter: Meter) -> AsyncIterator[Sequence[Ring]]:
         rings: list[Ring] = []
         for number in range(count):
             rings.append(await nursery.start(run, number))
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 while not rings[0].is_leader():  # noqa: ASYNC110 an election sets no event here
                     await trio.sleep(0.01)
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while any(len(ring.get_statistics()["voters"]) < count for ring in rings):  # noqa: ASYNC110 the same
                 await trio.sleep(0.05)
         yield rings

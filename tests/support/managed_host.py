@@ -32,7 +32,7 @@ class Shown:
 
 
 @attrs.define(kw_only=True, eq=False)
-class TendedHost:
+class ManagedHost:
     """A host's agent, and the result of each reload of its TLS server."""
 
     agent: Agent
@@ -92,10 +92,10 @@ class TendedHost:
 
 
 @asynccontextmanager
-async def tended_host(agent: Agent, domain: str) -> AsyncIterator[TendedHost]:
+async def tended_host(agent: Agent, domain: str) -> AsyncIterator[ManagedHost]:
     """Configure an agent for one certificate, and serve that certificate during a block. The agent is not started."""
     listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
-    host = TendedHost(agent=agent, domain=domain, port=listeners[0].socket.getsockname()[1])
+    host = ManagedHost(agent=agent, domain=domain, port=listeners[0].socket.getsockname()[1])
     reload_fifo = agent.folder / "load"
     os.mkfifo(reload_fifo)
     agent.configure(

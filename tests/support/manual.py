@@ -18,7 +18,7 @@ import trio
 
 from scripts.manual import Block, blocks
 from tests.support.preloaded_script import preloaded
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PROMPT = "$ "
 ANY_TEXT = "..."
@@ -107,7 +107,7 @@ async def _run_shell(script: str, folder: Path, environ: Mapping[str, str]) -> N
         ["bash", "-c", script], stdin=subprocess.DEVNULL, cwd=folder, env=environ, start_new_session=True
     )
     try:
-        with trio.move_on_after(3 * PATIENCE):  # a page starts many programs
+        with trio.move_on_after(3 * WAIT_TIMEOUT_SECONDS):  # a page starts many programs
             await shell.wait()
     finally:
         with suppress(ProcessLookupError):

@@ -33,7 +33,7 @@ from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.support.agent import Agent, agent_of
 from tests.support.embedded_cluster import Embedded, open_embedded_cluster
 from tests.support.node import Node, node
-from tests.support.program import PATIENCE, new_folder
+from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
 from tests.support.servers.nginx import nginx
 from tests.support.servers.openbao import POLICY, OpenBao, openbao
 from tests.support.tls import server_files
@@ -139,7 +139,7 @@ class MutualTls:
                 context = ssl.create_default_context(cafile=server.ca)
                 context.load_cert_chain(client.chain, client.key)
                 transport = httpx.AsyncHTTPTransport(uds=str(socket), verify=context)
-                async with httpx.AsyncClient(transport=transport, timeout=PATIENCE) as caller:
+                async with httpx.AsyncClient(transport=transport, timeout=WAIT_TIMEOUT_SECONDS) as caller:
                     answer = await caller.get("https://127.0.0.1/")
                 assert answer.status_code in {httpx.codes.OK, httpx.codes.BAD_REQUEST}, answer.text
                 accepted.append(answer.is_success)
@@ -201,7 +201,7 @@ async def create_private_ca(bao: OpenBao) -> None:
 
 
 async def _wait_for_healthy_issuers(api: httpx.AsyncClient) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while True:
             issuers = (await api.get("/api/v1/issuers")).raise_for_status().json()
             if all(issuer.get("health", {}).get("ok") for issuer in issuers):

@@ -22,7 +22,7 @@ import attrs
 import trio
 
 from tests.support.network_location import Place, new_namespace, use_places
-from tests.support.program import PATH, NotInstalled, PartFailed, Program, new_folder
+from tests.support.program import PATH, NotInstalled, Program, ProgramFailed, new_folder
 
 _SUBNET = "192.0.2"
 _SERVICES = 100  # last octet of the services' address; hosts are numbered from 1
@@ -132,14 +132,14 @@ class Network:
         with trio.fail_after(_SWITCH_TIMEOUT_SECONDS):
             await self._control.send(json.dumps(plan).encode())
             if await self._control.recv(16) != b"ok":
-                raise PartFailed("the switch has ended")
+                raise ProgramFailed("the switch has ended")
 
 
 @asynccontextmanager
 async def open_hosts(folder: Path, names: Sequence[str]) -> AsyncIterator[Network]:
     """Create the named hosts, `services` and the switch between them. The block runs on the host `services`.
 
-    Raises PartFailed. Call `why_no_hosts` first to check whether hosts can be created here.
+    Raises ProgramFailed. Call `why_no_hosts` first to check whether hosts can be created here.
     """
     use_places()
     with ExitStack() as stack:
@@ -169,7 +169,7 @@ def _namespace(name: str, address: str) -> Iterator[Place]:
     try:
         place = Place(name, address, new_namespace())
     except OSError as error:
-        raise PartFailed(f"no network namespace for {name}: {error}") from error
+        raise ProgramFailed(f"no network namespace for {name}: {error}") from error
     try:
         yield place
     finally:
@@ -199,4 +199,4 @@ def _ip(place: Place, commands: Sequence[str], passed: Sequence[int] = ()) -> No
             check=False,
         )
     if done.returncode:
-        raise PartFailed(f"ip has failed at {place.name}: {done.stderr}")
+        raise ProgramFailed(f"ip has failed at {place.name}: {done.stderr}")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from tests.support.program import PATIENCE, new_folder
+from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
 
 _PEM_BLOCK = re.compile(r"-----BEGIN (CERTIFICATE|X509 CRL)-----.*?-----END \1-----", re.DOTALL)
 # One process for all files: importing pkilint takes longer than linting.
@@ -37,7 +37,7 @@ async def pkilint_errors(folder: Path, texts: Mapping[str, str]) -> dict[str, se
             path = folder / f"{len(names)}.{'crt' if block[1] == 'CERTIFICATE' else 'crl'}"
             path.write_text(block[0])
             names[path] = name
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process([sys.executable, "-c", _SCRIPT, *names], capture_stdout=True)
     errors = dict[str, set[str]]()
     for name, line in zip(names.values(), done.stdout.splitlines(), strict=True):

@@ -41,17 +41,17 @@ _MIN_POLL_INTERVAL_SECONDS = 0.02  # the interval grows while a program is await
 _MAX_POLL_INTERVAL_SECONDS = 0.2
 _NOT_YET = (OSError, httpx.TransportError, dns.exception.DNSException, trio.TooSlowError)
 _ATTEMPTS = 3
-PATIENCE = 60.0  # seconds that a program may take for one answer on a busy machine
+WAIT_TIMEOUT_SECONDS = 60.0  # seconds that a program may take for one answer on a busy machine
 # Below Linux's ephemeral range, so that the port of a stopped program is not given to another socket.
 _PORTS = range(20_000, 32_000)
 _PORTS_PER_RUN = 400
 
 
-class PartFailed(Exception):
+class ProgramFailed(Exception):
     """A program did not start or stop. The message has the end of its log."""
 
 
-class NotInstalled(PartFailed):
+class NotInstalled(ProgramFailed):
     """A program is missing. A test that needs it is skipped (tests/conftest.py)."""
 
     def __init__(self, program: str) -> None:
@@ -59,7 +59,7 @@ class NotInstalled(PartFailed):
         super().__init__(f"{program} is not installed: {how}")
 
 
-class PortTaken(PartFailed):
+class PortTaken(ProgramFailed):
     """Another process bound a port after it was found to be free."""
 
 
@@ -112,7 +112,7 @@ class Program:
     def start(self) -> None:
         """Start the program in its own process group. It is killed when this process dies, however that happens."""
         if self.alive:
-            raise PartFailed(f"{self.name} is running already")
+            raise ProgramFailed(f"{self.name} is running already")
         self.kill()
         binary = find_program(self.argv[0])
         own = {"PATH": PATH, "HOME": str(self.folder), "TMPDIR": str(self.folder), **GO_VARIABLES}
@@ -136,10 +136,10 @@ class Program:
                 pass_fds=self.passed,
             )
 
-    async def ready(self, answers: Callable[[], Awaitable[object]], within: float = PATIENCE) -> None:
+    async def ready(self, answers: Callable[[], Awaitable[object]], within: float = WAIT_TIMEOUT_SECONDS) -> None:
         """Wait until `answers()` no longer raises a network error; on failure the program is killed.
 
-        Raises PortTaken or PartFailed.
+        Raises PortTaken or ProgramFailed.
         """
         pause = _MIN_POLL_INTERVAL_SECONDS
         try:
@@ -154,7 +154,7 @@ class Program:
                     pause = min(1.4 * pause, _MAX_POLL_INTERVAL_SECONDS)
             how = "did not answer" if self.alive else f"ended with status {self.returncode}"
             log = self.log()
-            error = PortTaken if "in use" in log else PartFailed
+            error = PortTaken if "in use" in log else ProgramFailed
             raise error(f"{self.name} {how}; its log ends with\n{log[-3000:]}")
         except BaseException:
             self.kill()
@@ -163,7 +163,7 @@ class Program:
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the program."""
         if not self.alive:
-            raise PartFailed(f"{self.name} is not running")
+            raise ProgramFailed(f"{self.name} is not running")
         self.disturbed = True
         os.kill(self.pid, number)
 
@@ -179,7 +179,7 @@ class Program:
         """Resume a frozen program."""
         self.send(signal.SIGCONT)
 
-    async def stop(self, number: signal.Signals = signal.SIGTERM, within: float = PATIENCE) -> None:
+    async def stop(self, number: signal.Signals = signal.SIGTERM, within: float = WAIT_TIMEOUT_SECONDS) -> None:
         """Ask the program to exit, and kill it after `within` seconds."""
         if self.alive:
             self.send(number)
@@ -194,7 +194,7 @@ class Program:
             return
         with suppress(ProcessLookupError):
             os.killpg(self._group, signal.SIGKILL)
-        self._process.wait(timeout=PATIENCE)
+        self._process.wait(timeout=WAIT_TIMEOUT_SECONDS)
         self._group = None
 
 
@@ -238,7 +238,7 @@ def _own_ports() -> deque[int]:
             held.bind((LOOPBACK, first))
             held.detach()
             return deque(range(first + 2, first + _PORTS_PER_RUN, 2))
-    raise PartFailed("too many runs of the tests at once: none of their ports are left")
+    raise ProgramFailed("too many runs of the tests at once: none of their ports are left")
 
 
 def free_port(address: str = "") -> int:
@@ -295,5 +295,5 @@ def executes(pid: int) -> bool:
 
 async def get(url: str) -> httpx.Response:
     """Send a GET request to a program that may still be starting. Raises httpx.HTTPError."""
-    async with httpx.AsyncClient(verify=trusting(), trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(verify=trusting(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         return await client.get(url)

@@ -36,7 +36,7 @@ _shelf: _ServerPool | None = None
 
 
 @contextmanager
-def kept_servers(folder: Path) -> Iterator[None]:
+def pooled_servers(folder: Path) -> Iterator[None]:
     """Keep servers running between tests until the block ends. Their files are in `folder`."""
     global _shelf  # noqa: PLW0603 one pool for the whole test run
     _shelf = shelf = _ServerPool(folder)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.support.program import PATIENCE, PartFailed
+from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
 
 
 @attrs.frozen
@@ -46,11 +46,13 @@ THIS_CHECKOUT = SourceTree("this checkout", Path(__file__).parents[2])
 
 
 def extract_commit(commit: str, folder: Path) -> SourceTree:
-    """Write the files of a commit into a folder. Raises PartFailed if the Git history lacks the commit."""
+    """Write the files of a commit into a folder. Raises ProgramFailed if the Git history lacks the commit."""
     command = ["git", "-C", str(THIS_CHECKOUT.folder), "archive", commit]
-    archive = subprocess.run(command, capture_output=True, check=False, timeout=PATIENCE)
+    archive = subprocess.run(command, capture_output=True, check=False, timeout=WAIT_TIMEOUT_SECONDS)
     if archive.returncode:
-        raise PartFailed(f"this checkout lacks commit {commit}: run `git fetch --unshallow`\n{archive.stderr.decode()}")
+        raise ProgramFailed(
+            f"this checkout lacks commit {commit}: run `git fetch --unshallow`\n{archive.stderr.decode()}"
+        )
     folder.mkdir(exist_ok=True)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True, timeout=PATIENCE)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True, timeout=WAIT_TIMEOUT_SECONDS)
     return SourceTree(f"commit {commit}", folder)

@@ -34,7 +34,7 @@ _MAX_CONCURRENT_WRITES = 8
 _DAY = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-class Stock:
+class StoredCertificates:
     """Makes secrets of 3 kB that differ in name, serial and fingerprint; the PEM text in all of them is the same."""
 
     def __init__(self) -> None:
@@ -112,7 +112,7 @@ def issued(names: Sequence[str], issuer: str, now: datetime) -> list[tuple[x509.
 
 async def fill(bao: OpenBao, count: int, owners: int = OWNERS) -> None:
     """Write the given number of certificates to storage, bypassing the program under test."""
-    stock = Stock()
+    stock = StoredCertificates()
     await store(bao, range(count), lambda number: record_of(stock.secret(number, owners)))
 
 

@@ -12,14 +12,14 @@ from pathlib import Path
 
 from playwright.sync_api import Browser
 
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.demo import open_demo
-from tests.browser.server_thread import backstage
+from tests.browser.server_thread import server_thread
 from tests.browser.tour import busy_cluster, new_server
 from tests.browser.tour.harness import Scene, Visitors
 
 
-def visit_scenes(browser: Browser, folder: Path, pattern: str = "") -> Iterator[tuple[str, Person]]:
+def visit_scenes(browser: Browser, folder: Path, pattern: str = "") -> Iterator[tuple[str, BrowserUser]]:
     """Open each scene whose name matches a regular expression. Yield the name, and the user who sees the scene.
 
     Raises AssertionError at the end if the browser has reported an error.
@@ -33,7 +33,7 @@ def visit_scenes(browser: Browser, folder: Path, pattern: str = "") -> Iterator[
         site_folder = folder / open_site.__name__
         site_folder.mkdir()
         with ExitStack() as stack:
-            site = stack.enter_context(backstage(lambda: open_site(site_folder)))  # noqa: B023 called immediately
+            site = stack.enter_context(server_thread(lambda: open_site(site_folder)))  # noqa: B023 called immediately
             visitors = Visitors(browser, stack)
             for scene in scenes(site, visitors):
                 if re.search(pattern, scene.name):

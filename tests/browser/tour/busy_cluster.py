@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from urllib.parse import urlencode
 
-from tests.browser.browser_user import Person
+from tests.browser.browser_user import BrowserUser
 from tests.browser.demo import SHOP
 from tests.browser.endpoints import build_endpoint_id
 from tests.browser.environment import Stage
 from tests.browser.pages import at_provider
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.browser.tour.harness import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
 from tests.browser.tour.sample_data import SampleData, add_sample_data, add_web_team
 from tests.support.node import API_KEY
@@ -20,7 +20,7 @@ _HOST = "owner=web&host=lb-1.example.test"
 _SELECT_CERTIFICATE = check("[name=serials]")
 
 
-def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
+def scenes(site: ServerThread[Stage], visitors: Visitors) -> Iterator[Scene]:
     """Yield the scenes in order."""
     stage = site.value
     admin = visitors.add(stage.url, API_KEY)
@@ -43,7 +43,7 @@ def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
     yield from _cluster_scenes(site, admin)
 
 
-def _bulk_operation_scenes(admin: Person) -> Iterator[Scene]:
+def _bulk_operation_scenes(admin: BrowserUser) -> Iterator[Scene]:
     yield Scene("operation", admin, "operation?id=1")
     yield Scene("operations", admin, "operations")
     yield Scene("operation-abort", admin, "operation-abort?id=1")
@@ -55,7 +55,7 @@ def _bulk_operation_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("operation-transfer", admin, "certificates", _SELECT_CERTIFICATE, submit("Change owner"))
 
 
-def _overview_scenes(admin: Person) -> Iterator[Scene]:
+def _overview_scenes(admin: BrowserUser) -> Iterator[Scene]:
     yield Scene("home", admin, "")
     yield Scene("home-expanded", admin, "", expand)
     open_silence_form = click(".alert:has(a[href^='certificate']) a[href^='alert-silence'] >> nth=0")
@@ -68,7 +68,7 @@ def _overview_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("not-found", admin, "certificate?owner=web&issuer=public&domain=none.example.test", status=404)
 
 
-def _certificate_scenes(admin: Person) -> Iterator[Scene]:
+def _certificate_scenes(admin: BrowserUser) -> Iterator[Scene]:
     yield Scene("certificates", admin, "certificates")
     yield Scene("certificates-selected", admin, "certificates?owner=db", _SELECT_CERTIFICATE)
     yield Scene("certificates-no-match", admin, "certificates?q=zzzz")
@@ -88,7 +88,7 @@ def _certificate_scenes(admin: Person) -> Iterator[Scene]:
         yield Scene(f"certificate-{name}", admin, f"certificate?{query}")
 
 
-def _certificate_form_scenes(owner: Person) -> Iterator[Scene]:
+def _certificate_form_scenes(owner: BrowserUser) -> Iterator[Scene]:
     yield Scene("form-request-empty", owner, "certificate-request")
     yield Scene("form-request", owner, "certificate-request?issuer=public&domain=*.blog.example.test", expand)
     yield Scene("form-request-csr", owner, "certificate-request", expand, check("[name=key][value=csr]"))
@@ -107,7 +107,7 @@ def _certificate_form_scenes(owner: Person) -> Iterator[Scene]:
     yield Scene("form-pkcs12-error", owner, f"certificate-pkcs12?{_SHOP}", submit("Download"), status=400)
 
 
-def _discovery_scenes(admin: Person, owner: Person, data: SampleData) -> Iterator[Scene]:
+def _discovery_scenes(admin: BrowserUser, owner: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("discovery", admin, "findings")
     yield Scene("discovery-certificate", admin, f"finding?id={data.discovered_id}", expand)
     yield Scene("discovery-import", owner, "findings-add")
@@ -115,7 +115,7 @@ def _discovery_scenes(admin: Person, owner: Person, data: SampleData) -> Iterato
     yield Scene("discovery-delete", admin, f"finding-delete?id={data.discovered_id}")
 
 
-def _endpoint_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
+def _endpoint_scenes(admin: BrowserUser, owner: BrowserUser) -> Iterator[Scene]:
     endpoint_id = build_endpoint_id("web")
     yield Scene("endpoints", admin, "endpoints")
     yield Scene("endpoint", owner, f"endpoint?id={endpoint_id}")
@@ -124,7 +124,7 @@ def _endpoint_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
     yield Scene("endpoints-of-certificate", owner, "endpoints-of-certificate?certificate=web/public/www.example.test")
 
 
-def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
+def _host_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("health", admin, "health")
     yield Scene("hosts", admin, "hosts")
     yield Scene("hosts-no-match", admin, "hosts?q=zzzz")
@@ -138,7 +138,7 @@ def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     yield Scene("host-remove", admin, f"host-remove?id={data.host_token_id}")
 
 
-def _approval_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
+def _approval_scenes(admin: BrowserUser, owner: BrowserUser) -> Iterator[Scene]:
     yield Scene("approvals", admin, "approvals")
     yield Scene("approvals-of-requester", owner, "approvals")
     yield Scene("approvals-queued-certificate", owner, "certificate?owner=web&issuer=public&domain=pay.example.test")
@@ -150,7 +150,7 @@ def _approval_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
     yield Scene("approvals-acme-clients-clear", admin, "acme-clients", follow("Clear list"))
 
 
-def _issuer_and_report_scenes(admin: Person) -> Iterator[Scene]:
+def _issuer_and_report_scenes(admin: BrowserUser) -> Iterator[Scene]:
     yield Scene("issuers", admin, "issuers")
     yield Scene("issuer", admin, "issuer?name=public", expand)
     yield Scene("issuer-rate-limits", admin, "ratelimits")
@@ -170,7 +170,7 @@ def _issuer_and_report_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("audit-verify", admin, "audit-verify")
 
 
-def _token_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
+def _token_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     token = f"id={data.token_id}"
     yield Scene("tokens", admin, "tokens")
     yield Scene("token", admin, f"token?{token}")
@@ -188,7 +188,7 @@ def _token_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     yield Scene("restore-review", admin, "restore-review")
 
 
-def _team_and_receiver_scenes(admin: Person) -> Iterator[Scene]:
+def _team_and_receiver_scenes(admin: BrowserUser) -> Iterator[Scene]:
     yield Scene("teams", admin, "teams")
     yield Scene("team", admin, "team-details?owner=pay")
     yield Scene("team-new", admin, "team")
@@ -208,7 +208,7 @@ def _team_and_receiver_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("receiver-delete", admin, "receiver-delete?name=pay-on-call")
 
 
-def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleData) -> Iterator[Scene]:
+def _role_scenes(stage: Stage, visitors: Visitors, owner: BrowserUser, data: SampleData) -> Iterator[Scene]:
     stranger = visitors.add(stage.url)
     yield Scene("login", stranger, "login")
     yield Scene("login-error", stranger, "login", fill("secret", "wrong"), submit("Log in"), status=401)
@@ -224,7 +224,7 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
 
 
-def _team_member_scenes(site: Backstage[Stage], visitors: Visitors, admin: Person) -> Iterator[Scene]:
+def _team_member_scenes(site: ServerThread[Stage], visitors: Visitors, admin: BrowserUser) -> Iterator[Scene]:
     site.call(add_web_team, site.value)
     member = at_provider(visitors.add(site.value.below), "alice")
     yield Scene("role-team-tokens", member, "tokens")
@@ -238,7 +238,7 @@ def _team_member_scenes(site: Backstage[Stage], visitors: Visitors, admin: Perso
     yield Scene("user-offboarded", admin, "user-offboard?user=alice", fill("typed", "alice"), submit("Offboard"))
 
 
-def _cluster_scenes(site: Backstage[Stage], admin: Person) -> Iterator[Scene]:
+def _cluster_scenes(site: ServerThread[Stage], admin: BrowserUser) -> Iterator[Scene]:
     stage = site.value
     yield Scene("cluster", admin, "cluster", expand)
     yield Scene("cluster-resync", admin, "cluster", expand, submit("Resync with storage"))

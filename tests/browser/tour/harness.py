@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import attrs
 from playwright.sync_api import Browser, Page, ViewportSize
 
-from tests.browser.browser_user import PHONE, Person
+from tests.browser.browser_user import PHONE, BrowserUser
 
 WIDE: ViewportSize = {"width": 1440, "height": 900}
 Step = Callable[[Page], object]
@@ -17,7 +17,7 @@ Step = Callable[[Page], object]
 class Scene:
     """A page as one user sees it after some steps. `status` is the HTTP error that the last step is meant to cause."""
 
-    def __init__(self, name: str, person: Person, address: str, *steps: Step, status: int = 0) -> None:
+    def __init__(self, name: str, person: BrowserUser, address: str, *steps: Step, status: int = 0) -> None:
         self.name = name
         self.person = person
         self._address = address
@@ -45,13 +45,13 @@ class Visitors:
 
     _browser: Browser
     _stack: ExitStack
-    _people: list[Person] = attrs.field(factory=list, init=False)
+    _people: list[BrowserUser] = attrs.field(factory=list, init=False)
 
-    def add(self, url: str, secret: str = "") -> Person:
+    def add(self, url: str, secret: str = "") -> BrowserUser:
         """Return a new user of the server at `url`, who is logged in if there is a `secret`."""
         context = self._browser.new_context(viewport=WIDE, locale="en-GB", timezone_id="UTC", reduced_motion="reduce")
         self._stack.callback(context.close)
-        person = Person.at(context, url)
+        person = BrowserUser.at(context, url)
         self._people.append(person)
         if secret:
             person.log_in(secret)
@@ -63,7 +63,7 @@ class Visitors:
         return [fault for person in self._people for fault in person.faults]
 
 
-def show_variants(person: Person) -> Iterator[str]:
+def show_variants(person: BrowserUser) -> Iterator[str]:
     """Show the open page on a desktop and on a phone, in light and dark mode. Yield the name of each variant."""
     for device, viewport in (("desktop", WIDE), ("phone", PHONE)):
         person.page.set_viewport_size(viewport)

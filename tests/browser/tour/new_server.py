@@ -9,7 +9,7 @@ from pathlib import Path
 from playwright.sync_api import Page, Route
 
 from tests.browser.browser_user import PHONE
-from tests.browser.server_thread import Backstage
+from tests.browser.server_thread import ServerThread
 from tests.browser.tour.harness import Scene, Visitors, click, expand, fill, submit, wait_for
 from tests.integration.site import eventually
 from tests.support.embedded_cluster import open_embedded_cluster
@@ -57,7 +57,7 @@ async def open_new_server(folder: Path) -> AsyncIterator[Node]:
         yield node
 
 
-def scenes(site: Backstage[Node], visitors: Visitors) -> Iterator[Scene]:
+def scenes(site: ServerThread[Node], visitors: Visitors) -> Iterator[Scene]:
     """Yield the scenes in order."""
     node = site.value
     admin = visitors.add(node.url, API_KEY)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from tests.support.program import LOOPBACK, PATIENCE, free_port
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.nginx import nginx
 from tests.unit.agent.harness import Host, host
 
@@ -46,7 +46,7 @@ async def test_ineffective_command_is_retried_until_the_certificate_is_served(
         assert "its configuration uses the new file" in served["why"]
         assert served["why"].endswith("post_cmd_run is retried after 01:00 UTC")
         deaf.unlink()
-        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD_WAIT_SECONDS", PATIENCE)
+        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD_WAIT_SECONDS", WAIT_TIMEOUT_SECONDS)
         assert (await host.run(forced=True)).exit_code == OK
         await host.run()  # a worker of before may still answer
     assert hook_log.read_text().count("x") == 5

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.bench.agents import time_to_served
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 AGENTS = 3
 
@@ -13,4 +13,4 @@ AGENTS = 3
 async def test_every_host_serves_renewals_after_the_leader_is_killed(tmp_path: Path) -> None:
     figures = await time_to_served(tmp_path, AGENTS, singles=0)
     assert len(figures.together) == AGENTS
-    assert all(0 <= figure.installed <= figure.served < PATIENCE for figure in figures.together), figures
+    assert all(0 <= figure.installed <= figure.served < WAIT_TIMEOUT_SECONDS for figure in figures.together), figures

@@ -32,7 +32,7 @@ def access(server: Server, *before: str) -> ServerConnectionSettings:
 async def test_change_wakes_the_agent_immediately_while_one_server_is_down() -> None:
     async with open_server() as server, open_server_client(access(server, NOBODY), CommonSection()) as manager:
         tracker, woken = ServerListTracker(), trio.Event()
-        await server.api.world.certificates.request(ALICE, certificate_params())
+        await server.api.harness.certificates.request(ALICE, certificate_params())
         tracker.record_list_read(await manager.list_certificates())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
@@ -44,7 +44,7 @@ async def test_change_wakes_the_agent_immediately_while_one_server_is_down() -> 
             )
             await wait_all_tasks_blocked(0.1)
             assert not woken.is_set()
-            renewed = await server.api.world.certificates.renew(CertificateId("alice", "test", "example.com"), "due")
+            renewed = await server.api.harness.certificates.renew(CertificateId("alice", "test", "example.com"), "due")
             with trio.fail_after(SOON):  # long before the wait is over
                 await woken.wait()
             listed = await manager.list_certificates()

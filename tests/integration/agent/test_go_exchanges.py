@@ -122,12 +122,12 @@ def go_json(value: Any) -> bytes:
 
 
 @asynccontextmanager
-async def opened(**world: Any) -> AsyncIterator[tuple[Server, GoClient]]:
+async def opened(**harness: Any) -> AsyncIterator[tuple[Server, GoClient]]:
     """Start a node that has the agent's token hashed with SHA-1, as early Go versions stored it."""
-    async with open_server(**world) as server:
+    async with open_server(**harness) as server:
         token_hash = hashlib.sha1(SECRET.encode(), usedforsecurity=False).hexdigest()
         token = Token(id="agent", token_hash=token_hash, username="web", scope=COMBINABLE_SCOPES)
-        server.api.world.state.tokens.put(token.id, token)
+        server.api.harness.state.tokens.put(token.id, token)
         yield server, GoClient(await server.connect(), server.address)
 
 
@@ -190,7 +190,7 @@ async def test_a_wildcard_goes_into_the_path_as_it_is() -> None:
         for target in (f"{PATH}/test/*.example.com", f"{PATH}/test/%2A.example.com"):
             assert (await go.send("GET", target, {"domain": "*.example.com", "issuer": "test"})).record(200)
         assert (await go.send("DELETE", f"{PATH}/test/*.example.com?revoke=false")).status == 204
-        assert server.api.world.ca.revoked == []
+        assert server.api.harness.ca.revoked == []
 
 
 async def test_update_sends_the_stored_record_with_one_changed_field() -> None:
@@ -204,7 +204,7 @@ async def test_update_sends_the_stored_record_with_one_changed_field() -> None:
             assert {field: changed[field] for field in change} == change
             assert changed["fingerprint"] == stored["fingerprint"]
             stored |= change
-        assert len(server.api.world.ca.requests) == 1  # none of these changes needs a new order
+        assert len(server.api.harness.ca.requests) == 1  # none of these changes needs a new order
 
         await go.send("PUT", PATH, {field: value for field, value in stored.items() if field != "labels"})
         assert "labels" not in (await go.send("GET", f"{PATH}/test/www.example.com")).record(200)
@@ -215,10 +215,10 @@ async def test_changed_names_or_key_reissue_and_optionally_revoke() -> None:
         old = (await go.send("POST", PATH, go_request())).record(201)
         more = (await go.send("PUT", PATH, go_request("www.example.com", "example.com"))).record(200)
         assert (more["san"], more["fingerprint"] == old["fingerprint"]) == ("example.com", False)
-        assert server.api.world.ca.revoked == []
+        assert server.api.harness.ca.revoked == []
         other_key = (await go.send("PUT", PATH, go_request("www.example.com", "example.com", revoke=True))).record(200)
         assert other_key["serial"] != more["serial"]
-        assert len(server.api.world.ca.revoked) == 2  # both earlier ones
+        assert len(server.api.harness.ca.revoked) == 2  # both earlier ones
         assert "revoke" not in other_key
         absent = await go.send("PUT", PATH, go_request("absent.example.com"))
         absent.error(404, "certificate 'web/test/absent.example.com' not found")
@@ -240,7 +240,7 @@ async def test_delete_removes_and_optionally_revokes() -> None:
         deleted = await go.send("DELETE", f"{PATH}/test/www.example.com?revoke=true")
         assert (deleted.status, deleted.body) == (204, b"")
         assert not {"content-type", "content-length"} & set(deleted.headers)
-        assert len(server.api.world.ca.revoked) == 1
+        assert len(server.api.harness.ca.revoked) == 1
         again = await go.send("DELETE", f"{PATH}/test/www.example.com?revoke=true")
         again.error(404, "certificate 'web/test/www.example.com' not found")
         missing = await go.send("GET", f"{PATH}/test/www.example.com", {"domain": "www.example.com", "issuer": "test"})
@@ -273,7 +273,7 @@ async def test_post_is_retried_after_a_failure_or_a_lost_response() -> None:
         assert "the CA is out of order" in failed.json()["err"]
         (await go.send("POST", PATH, request)).record(201)
         (await go.send("POST", PATH, request)).error_about(409, "certificate already exists", **about)
-        assert len(server.api.world.ca.placed) == 1
+        assert len(server.api.harness.ca.placed) == 1
 
 
 async def test_rate_limit_response_has_retry_after() -> None:
@@ -335,9 +335,9 @@ async def test_invalid_request_gives_the_reason() -> None:
         assert "CSR Common Name should match 'domain' parameter" in refused.json()["error"]
         (await go.send("POST", PATH, b"")).error(400, "the body is empty (EOF): it must be a JSON object")
 
-        agent = server.api.world.state.tokens.get("agent")
+        agent = server.api.harness.state.tokens.get("agent")
         assert agent is not None
-        server.api.world.state.tokens.put("agent", attrs.evolve(agent, scope=()))
+        server.api.harness.state.tokens.put("agent", attrs.evolve(agent, scope=()))
         for method, target, scope in (
             ("POST", PATH, "create"),
             ("PUT", PATH, "update"),

@@ -29,7 +29,7 @@ from acme_manager.agent.files.install import (
 from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.domain.certificates.keys import KeyType, PrivateKey, generate_private_key, key_to_pem
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.traced_process import tracee
 from tests.unit.agent.conftest import no_services
 
@@ -288,7 +288,7 @@ def installing(place: Place, versions: Sequence[Files]) -> Iterator[Callable[[],
     process.start()
     try:
         yield process.is_alive
-        process.join(PATIENCE)
+        process.join(WAIT_TIMEOUT_SECONDS)
         assert process.exitcode == 0
     finally:
         process.kill()

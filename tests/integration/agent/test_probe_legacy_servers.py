@@ -11,7 +11,7 @@ import trio
 from acme_manager.tls_probe.handshake import fetch_served_certificate
 from acme_manager.tls_probe.target import ProbeTarget
 from tests.support.namespace_hosts import why_no_hosts
-from tests.support.program import LOOPBACK, PATIENCE, Program, free_port
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program, free_port
 from tests.support.self_signed import write_certificate
 
 pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="gnutls-serv listens on all addresses")
@@ -30,7 +30,7 @@ NAME = "device.example.test"
 )
 async def test_certificate_of_a_legacy_server_is_read(tmp_path: Path, priority: str) -> None:
     certificate = write_certificate(tmp_path / "device.pem", "RSA", [NAME])
-    target = ProbeTarget(host=LOOPBACK, port=free_port(), min_timeout=PATIENCE)
+    target = ProbeTarget(host=LOOPBACK, port=free_port(), min_timeout=WAIT_TIMEOUT_SECONDS)
     files = ("--x509certfile=device.pem", "--x509keyfile=device.pem")
     program = Program(
         argv=("gnutls-serv", f"--port={target.port}", f"--priority=NORMAL:{priority}", *files), folder=tmp_path

@@ -21,7 +21,7 @@ import trio
 
 from acme_manager.config import dotenv
 from tests.support.preloaded_script import preloaded
-from tests.support.program import PATIENCE, Program, get, new_folder
+from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, get, new_folder
 
 ROOT = Path(__file__).parents[3]
 CLIENT = Path(sys.executable).with_name("acme-manager-client")
@@ -119,7 +119,7 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
         + f"    include {site};\n}}\n"
     )
     command = where / "bin/nginx"
-    command.write_text(NGINX_COMMAND.format(folder=where, config=config, timeout=PATIENCE))
+    command.write_text(NGINX_COMMAND.format(folder=where, config=config, timeout=WAIT_TIMEOUT_SECONDS))
     command.chmod(0o755)
     argv = ("nginx", "-e", "stderr", "-p", str(where), "-c", str(config), "-g", "daemon off;")
     nginx = Program(argv=argv, folder=where)

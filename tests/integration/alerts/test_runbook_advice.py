@@ -28,7 +28,7 @@ from tests.support.agent import agent_of
 from tests.support.cluster import open_cluster
 from tests.support.faults import Answer
 from tests.support.node import AS_ADMINISTRATOR, COMMAND
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, POLICY, product
 
 ROLE = "auth/approle/role/acme-manager"
@@ -99,7 +99,7 @@ class Operator:
             argv, folder = [*COMMAND, *words], self.site.node.folder
         prefix = "VAULT" if Path(product().binary).name == "vault" else "BAO"
         env = {f"{prefix}_ADDR": bao.url, f"{prefix}_TOKEN": bao.root_token, "PYTHONPATH": os.pathsep.join(sys.path)}
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             done = await trio.run_process(
                 argv, cwd=folder, env=os.environ | env, check=False, capture_stdout=True, stderr=STDOUT
             )

@@ -136,7 +136,7 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
         form = re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)"', login.text)
         entered = await browser.post("/ui/login", data={**dict(form), "secret": "admin"})
         assert re.search("(?m)acme_manager_session=.*; Secure", entered.headers["Set-Cookie"])
-        server.api.world.cluster.leading = False
+        server.api.harness.cluster.leading = False
         for _ in range(2):  # what one caller is refused is no reason to refuse others
             refused = await browser.put("/api/v1/certificate", headers=server.api.token() | HOP)
             assert refused.status_code in {503, 502}  # nginx then tries the nodes that are down
@@ -150,7 +150,7 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
 async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Path) -> None:
     at = f"{LOOPBACK}:{free_port()}"
     async with open_server() as server:
-        await server.api.world.certificates.request(ALICE, certificate_params())
+        await server.api.harness.certificates.request(ALICE, certificate_params())
         lines = COMPRESSING[proxy].format(upstream=server.address, at=at)
         async with (
             running(proxy, tmp_path, lines, at) as at,

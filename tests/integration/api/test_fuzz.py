@@ -22,7 +22,7 @@ from acme_manager.config.model import Flags
 from acme_manager.http_server.listener.server import run_http_server
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.dns import MemoryLookup
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.api.socket_server import reject_challenge_lookup
 
@@ -76,18 +76,18 @@ def served() -> Iterator[Served]:
     thread = threading.Thread(target=trio.run, args=(run,))
     thread.start()
     try:
-        assert ready.wait(PATIENCE)
+        assert ready.wait(WAIT_TIMEOUT_SECONDS)
         yield servers[0]
     finally:
         stop[0]()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT_SECONDS)
         assert not thread.is_alive()
 
 
 @pytest.mark.parametrize("mode", list(GenerationMode))
 def test_no_route_fails_on_valid_or_invalid_input(served: Served, mode: GenerationMode) -> None:
     """Each answer's status, type, headers and body are checked against the OpenAPI document too."""
-    description = schemathesis.openapi.from_url(f"{served.url}/swagger/doc.json", timeout=PATIENCE)
+    description = schemathesis.openapi.from_url(f"{served.url}/swagger/doc.json", timeout=WAIT_TIMEOUT_SECONDS)
     operations = [result.ok() for result in description.get_all_operations() if isinstance(result, Ok)]
     assert len(operations) > 15
     for operation in operations:
@@ -97,7 +97,7 @@ def test_no_route_fails_on_valid_or_invalid_input(served: Served, mode: Generati
         @given(case=operation.as_strategy(generation_mode=mode))
         @settings(_FUZZ, max_examples=max(1, _FUZZ.max_examples // 10))  # there are many routes
         def check(case: schemathesis.Case[Any]) -> None:
-            case.call_and_validate(headers={**served.bearer, **ADMIN}, timeout=PATIENCE, checks=_CHECKS)
+            case.call_and_validate(headers={**served.bearer, **ADMIN}, timeout=WAIT_TIMEOUT_SECONDS, checks=_CHECKS)
 
         check()
 
@@ -136,7 +136,10 @@ def test_arbitrary_requests_cause_no_server_error(
 @_FUZZ
 def test_arbitrary_bytes_do_not_crash_the_server(served: Served, sent: list[bytes]) -> None:
     trio.run(_send_and_hang_up, served.url, b"".join(sent))
-    assert httpx.get(f"{served.url}/health", verify=False, trust_env=False, timeout=PATIENCE).status_code == 200
+    assert (
+        httpx.get(f"{served.url}/health", verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS).status_code
+        == 200
+    )
 
 
 def _send_raw(served: Served, method: str, target: str, body: bytes, authorization: str | None) -> bytes:
@@ -152,7 +155,7 @@ def _send_raw(served: Served, method: str, target: str, body: bytes, authorizati
 async def _exchange(url: str, request: bytes) -> bytes:
     host, _, port = url.partition("//")[2].rpartition(":")
     received = b""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with await trio.open_tcp_stream(host, int(port)) as stream:
             await stream.send_all(request)
             while data := await stream.receive_some(65536):
@@ -162,7 +165,7 @@ async def _exchange(url: str, request: bytes) -> bytes:
 
 async def _send_and_hang_up(url: str, data: bytes) -> None:
     host, _, port = url.partition("//")[2].rpartition(":")
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with await trio.open_tcp_stream(host, int(port)) as stream:
             try:
                 await stream.send_all(data)

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from scripts.manual import blocks
-from tests.support.program import LOOPBACK, PATIENCE, Program
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program
 
 BASE = """
 global(workDirectory="{folder}")
@@ -51,7 +51,7 @@ async def test_audit_entry_arrives_as_one_cef_event_with_escaped_fields(tmp_path
     program = Program(argv=argv, folder=tmp_path)
     program.start()
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal, trio.fail_after(PATIENCE):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal, trio.fail_after(WAIT_TIMEOUT_SECONDS):
 
             async def connect() -> None:
                 journal.connect(str(tmp_path / "log.sock"))

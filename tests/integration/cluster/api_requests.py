@@ -11,7 +11,7 @@ import trio
 from tests.integration.site import csr_for
 from tests.support.cluster import Cluster
 from tests.support.node import AS_ADMINISTRATOR, Node
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 STAMP = "X-Acme-Manager-Stamp"
 SHORT_DEADLINE = {"X-Acme-Manager-Deadline": "0.5"}  # so that a node without a leader does not hold the request
@@ -31,13 +31,15 @@ def path_of(domain: str, issuer: str = "pebble") -> str:
 async def new_token(node: Node, username: str = "bob", *, wait_for_leader: bool = True) -> httpx.Response:
     """Ask for a token: a write that needs storage and no CA."""
     async with node.anonymous(**AS_ADMINISTRATOR, **({} if wait_for_leader else SHORT_DEADLINE)) as client:
-        return await client.post("/api/v1/token", json={"username": username, "scope": ["read"]}, timeout=PATIENCE)
+        return await client.post(
+            "/api/v1/token", json={"username": username, "scope": ["read"]}, timeout=WAIT_TIMEOUT_SECONDS
+        )
 
 
 async def tokens_shown_by(node: Node) -> set[str]:
     """The ids of all tokens that a node has in its copy."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
-        answer = (await client.get("/api/v1/token", timeout=PATIENCE)).raise_for_status()
+        answer = (await client.get("/api/v1/token", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
     return {entry["id"] for entry in answer.json()}
 
 
@@ -59,7 +61,7 @@ async def no_order_is_left(cluster: Cluster) -> bool:
     return await cluster.bao.keys("certificates/.acme-manager/orders") == []
 
 
-async def until_written(node: Node, within: float = PATIENCE) -> str:
+async def until_written(node: Node, within: float = WAIT_TIMEOUT_SECONDS) -> str:
     """Ask a node for a token until it gives one, and return the token's id. Raises trio.TooSlowError."""
     with trio.fail_after(within):
         while True:

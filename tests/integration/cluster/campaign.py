@@ -42,7 +42,7 @@ from tests.integration.cluster.observers import OrderBook
 from tests.support.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
 from tests.support.namespace_hosts import open_hosts, why_no_hosts
 from tests.support.node import API_KEY
-from tests.support.program import PartFailed
+from tests.support.program import ProgramFailed
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.support.source_tree import extract_commit
 
@@ -102,7 +102,7 @@ async def run(
 
     With a `commit`, the nodes run that commit instead of this checkout.
 
-    Raises PartFailed if a test server fails, a fault can't be injected, or a node exits unexpectedly.
+    Raises ProgramFailed if a test server fails, a fault can't be injected, or a node exits unexpectedly.
     """
     rng = random.Random(seed)
     steps = plan(rng, faults, seconds, nodes=3)
@@ -264,7 +264,7 @@ def main(arguments: Sequence[str]) -> int:
         report = trio.run(
             partial(run, folder, given.fault or FAULTS, given.seconds, given.seed, _log_progress, commit=given.commit)
         )
-    except PartFailed as error:
+    except ProgramFailed as error:
         _log_progress(f"{error}\nlogs are in {folder}")
         return 2
     _log_progress(str(report))

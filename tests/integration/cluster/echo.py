@@ -10,7 +10,7 @@ import trio
 from acme_manager.util.concurrency import run_in_background
 from tests.support.namespace_hosts import Network
 from tests.support.network_location import Place
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PORT = 7
 
@@ -34,7 +34,7 @@ async def _echo(stream: trio.SocketStream) -> None:
 
 async def round_trip(source: Place, to: Place, *, connects: bool = True) -> float:
     """Seconds until an answer is there, with or without the time to connect."""
-    with source.here(), trio.fail_after(PATIENCE):
+    with source.here(), trio.fail_after(WAIT_TIMEOUT_SECONDS):
         began = trio.current_time()
         async with await trio.open_tcp_stream(to.address, PORT) as stream:
             if not connects:

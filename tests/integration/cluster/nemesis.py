@@ -20,7 +20,7 @@ from tests.support.faults import Hold
 from tests.support.namespace_hosts import Network
 from tests.support.network_location import Place
 from tests.support.node import Node
-from tests.support.program import PartFailed
+from tests.support.program import ProgramFailed
 from tests.support.servers.openbao import TOKENS
 
 RANDOMLY_TIMED_FAULTS = (
@@ -106,7 +106,7 @@ class Nemesis:
         self._readers = {reader.node: reader for reader in readers}
 
     async def run(self, steps: Sequence[Step]) -> None:
-        """All of them; afterwards every node runs and nothing is cut. Raises PartFailed if a node ends by itself."""
+        """All of them; afterwards every node runs and nothing is cut. Raises ProgramFailed if a node ends by itself."""
         for step in steps:
             await trio.sleep(step.calm)
             if step.fault in TARGETED_FAULTS:
@@ -236,7 +236,7 @@ class Nemesis:
             leader = await self._cluster.wait_until_formed()
             if await self._try_freeze_during_storage_writes(leader, is_stored=is_stored):
                 return leader
-        raise PartFailed("the leader's writes did not reach the storage proxy: check the patterns of their paths")
+        raise ProgramFailed("the leader's writes did not reach the storage proxy: check the patterns of their paths")
 
     async def _try_freeze_during_storage_writes(self, leader: Node, *, is_stored: bool) -> bool:
         token = await self._workload.create(TokenClient)
@@ -286,7 +286,7 @@ class Nemesis:
             if await self._cluster.wait_until_formed() is former_leader:
                 self._log(f"{former_leader.name} leads again")
                 return
-        raise PartFailed(f"{former_leader.name} does not lead again after {_MAX_ATTEMPTS} elections")
+        raise ProgramFailed(f"{former_leader.name} does not lead again after {_MAX_ATTEMPTS} elections")
 
     @property
     def _storage_port(self) -> int:
@@ -383,4 +383,4 @@ class Nemesis:
     def _check_alive(self) -> None:
         for node in self._cluster.nodes:
             if not node.program.alive:
-                raise PartFailed(f"{node.name} has ended by itself:\n{node.program.log()[-3000:]}")
+                raise ProgramFailed(f"{node.name} has ended by itself:\n{node.program.log()[-3000:]}")

@@ -22,7 +22,7 @@ from tests.support.embedded_cluster import (
     read_start_empty_flag,
 )
 from tests.support.node import AS_ADMINISTRATOR, Node
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 
 async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path) -> None:
@@ -45,7 +45,7 @@ async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path)
         assert "1 of these nodes can fail" in await cluster.command(second, "storage", "status")
         status = json.loads(await cluster.command(second, "storage", "status", "-json"))
         assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
-        await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * PATIENCE)
+        await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * WAIT_TIMEOUT_SECONDS)
         later = await until_written(first)
         output = await cluster.command(second, "storage", "restore", str(snapshot))
         await eventually(lambda: lacks(third, later))  # the nodes bring their copies in line with it
@@ -80,7 +80,7 @@ async def test_readiness_advice_after_foreign_snapshot_preserves_data(tmp_path: 
                 await lose_all_data_and_allow_an_empty_start(cluster)
         await eventually(lambda: advises(first, "To switch the whole cluster to this node's storage"))
         async with first.anonymous(**AS_ADMINISTRATOR) as client:
-            (await client.post("/api/v1/operations/accept-storage", timeout=PATIENCE)).raise_for_status()
+            (await client.post("/api/v1/operations/accept-storage", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
         await eventually(lambda: shows(first, tokens[0]))
         for node in reversed(cluster.nodes):
             await node.program.stop()
@@ -108,7 +108,7 @@ async def lose_all_data_and_allow_an_empty_start(cluster: Embedded) -> None:
     async def is_refusal_logged() -> bool:
         return REFUSAL in first.program.log()
 
-    await eventually(is_refusal_logged, within=2 * PATIENCE)
+    await eventually(is_refusal_logged, within=2 * WAIT_TIMEOUT_SECONDS)
     with pytest.raises(CommandFailed, match=REFUSAL):
         await cluster.command(first, "storage", "create")
     for node in cluster.nodes:
@@ -123,7 +123,7 @@ async def forgotten_by_the_ring(node: Node, name: str) -> bool:
 
 async def compares(node: Node) -> bool:
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
-        return (await client.post("/api/v1/operations/resync", timeout=PATIENCE)).is_success
+        return (await client.post("/api/v1/operations/resync", timeout=WAIT_TIMEOUT_SECONDS)).is_success
 
 
 async def advises(node: Node, text: str) -> bool:

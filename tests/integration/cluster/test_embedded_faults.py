@@ -14,7 +14,7 @@ from tests.integration.cluster.api_requests import is_noted, tokens_shown_by, un
 from tests.integration.site import eventually
 from tests.support.embedded_cluster import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster
 from tests.support.node import Node
-from tests.support.program import PATIENCE, free_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, openbao
 
 
@@ -135,7 +135,7 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         third.program.start()
         second.program.start()
         await cluster.until_whole()
-        await eventually(lambda: is_noted(first, "storage.reset"), within=2 * PATIENCE)
+        await eventually(lambda: is_noted(first, "storage.reset"), within=2 * WAIT_TIMEOUT_SECONDS)
         await third.program.stop()
         cluster.configure(third, secret_file=str(tmp_path / "other"))
         third.program.start()

@@ -31,7 +31,7 @@ from tests.integration.site import case, eventually
 from tests.support.cluster import SHORT_LEASE, Cluster, members_told_by, open_cluster, stop_gracefully
 from tests.support.faults import Hold
 from tests.support.node import Node
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import ENGINE
 from tests.support.stored_certificates import fill, has_picture
 
@@ -116,7 +116,7 @@ async def an_order_goes_on_under_the_next_one(cluster: Cluster) -> None:
             assert lost.json()["type"].endswith("/outcome-unknown")
 
         nursery.start_soon(ask)
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await hold.reached.wait()
         leader.program.kill()
         hold.release.set()
@@ -345,7 +345,7 @@ async def votes_no_more(via_node: Node, member: Node) -> bool:
 
 async def wait_for_more(answers: list[httpx.Response], count: int) -> None:
     until = len(answers) + count
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while len(answers) < until:  # noqa: ASYNC110 the list tells nobody
             await trio.sleep(0.02)
 

@@ -18,7 +18,7 @@ from tests.integration.site import eventually
 from tests.support.admin_cli import run_cli
 from tests.support.cluster import ZONE, Cluster, open_cluster
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node, dns_environment, dotenv
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.web.browser import Page
 
 WILDCARD = f"*.{ZONE}"
@@ -38,7 +38,7 @@ class Visitor:
 
     async def open(self, address: str, method: str = "GET", **arguments) -> None:
         response = await self._client.request(
-            method, f"/ui/{address}", follow_redirects=True, timeout=PATIENCE, **arguments
+            method, f"/ui/{address}", follow_redirects=True, timeout=WAIT_TIMEOUT_SECONDS, **arguments
         )
         self.page = Page(status=response.status_code, headers=Headers(), body=response.text)
         assert response.is_success, self.page.text

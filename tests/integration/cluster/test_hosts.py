@@ -10,7 +10,7 @@ import trio
 from tests.integration.cluster.echo import PORT, count_datagrams, open_echo_servers, round_trip
 from tests.support.namespace_hosts import Network, open_hosts
 from tests.support.network_location import THIS_MACHINE, Place
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
 
@@ -36,7 +36,7 @@ async def test_isolated_host_has_no_connectivity_until_healed(tmp_path: Path) ->
         assert await count_received_datagrams(network, b, c) == 20
         await quick_round_trip(a, a)
         await network.heal()
-        with trio.fail_after(PATIENCE):  # a's kernel asks for b's hardware address once a second
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):  # a's kernel asks for b's hardware address once a second
             while await count_received_datagrams(network, a, b) < 20:
                 pass
 
@@ -67,12 +67,12 @@ async def test_a_whole_megabyte_arrives_unharmed(tmp_path: Path) -> None:
         a, b = network.hosts
         await network.loss(0.02)
         sent = bytes(range(256)) * 4096
-        with a.here(), trio.fail_after(PATIENCE):
+        with a.here(), trio.fail_after(WAIT_TIMEOUT_SECONDS):
             assert await talk(b, sent) == sent
 
 
 async def talk(to: Place, payload: bytes = b"hello") -> bytes:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with await trio.open_tcp_stream(to.address, PORT) as stream:
             answer = b""
             async with trio.open_nursery() as nursery:
@@ -84,7 +84,7 @@ async def talk(to: Place, payload: bytes = b"hello") -> bytes:
 
 async def quick_round_trip(source: Place, to: Place, *, below: float = 0.2, connects: bool = True) -> float:
     """Wait for a round trip that takes less than the given seconds. Any single one may be delayed by CPU load."""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while (took := await round_trip(source, to, connects=connects)) >= below:
             pass
     return took

@@ -12,7 +12,7 @@ from tests.integration.cluster.api_requests import certificate_request, new_toke
 from tests.integration.site import case, eventually
 from tests.support.cluster import members_told_by, open_cluster, stop_gracefully
 from tests.support.node import AS_ADMINISTRATOR, Node
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import TOKENS, OpenBao, openbao
 
 
@@ -101,7 +101,7 @@ async def is_noted(bao: OpenBao, domain: str) -> bool:
 
 async def parts_of(node: Node) -> dict[str, str]:
     async with node.anonymous() as client:
-        return dict((await client.get("/ready", timeout=PATIENCE)).json()["parts"])
+        return dict((await client.get("/ready", timeout=WAIT_TIMEOUT_SECONDS)).json()["parts"])
 
 
 async def readiness_reports(node: Node, part: str, text: str = "") -> bool:

@@ -18,7 +18,7 @@ from tests.support.agent import agent_of
 from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
 from tests.support.node import AS_ADMINISTRATOR, COMMAND
-from tests.support.program import PATIENCE, PartFailed
+from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
 from tests.support.source_tree import extract_commit
 
 ROOT = Path(__file__).parents[3]
@@ -50,7 +50,7 @@ def earlier_release(request, tmp_path):
     """The source of the earlier release, from the history of this checkout."""
     try:
         return extract_commit(request.param, tmp_path / request.param).folder
-    except PartFailed as error:
+    except ProgramFailed as error:
         if os.environ.get("CI"):
             raise
         pytest.skip(str(error))
@@ -58,7 +58,7 @@ def earlier_release(request, tmp_path):
 
 async def run_agent(agent, source):
     environment = agent._environment | {"PYTHONPATH": str(source)}
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process(
             [*AGENT_COMMAND, "-client.once", *agent._flags],
             env=environment,
@@ -134,7 +134,7 @@ async def use_every_node(stage, cluster, token, agents, revoked):
             return revoked <= revoked_serials(agent)
 
         with case(stage, "agent", source):
-            await eventually(has_all_revocations, within=2 * PATIENCE)
+            await eventually(has_all_revocations, within=2 * WAIT_TIMEOUT_SECONDS)
     for node in cluster.nodes:
         with case(stage, "audit log", node.name):
             await check_audit_log(node, stage)

@@ -14,7 +14,7 @@ import trio
 
 from tests.integration.dev.server import READY, dev_server
 from tests.support.manual import run_for_dev
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 VARIABLES = ("URL", "TOKEN", "API_KEY")
 
@@ -28,7 +28,7 @@ async def run_pages(folder: Path, pages: list[str]) -> list[str]:
         try:
             return await run_for_dev(folder, server.variables, pages)
         finally:
-            with trio.move_on_after(PATIENCE, shield=True):
+            with trio.move_on_after(WAIT_TIMEOUT_SECONDS, shield=True):
                 await server.stop()
 
 

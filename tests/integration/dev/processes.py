@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 
 def alive(pid: int) -> bool:
@@ -31,7 +31,7 @@ def children(pid: int) -> list[int]:
 
 async def until_gone(*pids: int) -> None:
     """Wait until all of the processes have exited."""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while any(map(alive, pids)):  # noqa: ASYNC110 there is no event to wait for
             await trio.sleep(0.02)
 

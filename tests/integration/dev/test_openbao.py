@@ -20,7 +20,7 @@ from acme_manager.dev.folder import DevDataFolder, PersistedDevState, open_dev_d
 from acme_manager.dev.run import RunningOpenBao, run_dev_openbao
 from acme_manager.errors import EmbeddedStorageFailed
 from tests.integration.dev.processes import alive, children, until_gone
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
 RESOLVER = ("127.0.0.1", 5300)
@@ -53,7 +53,7 @@ async def running(
 @asynccontextmanager
 async def store_of(openbao: RunningOpenBao, state: PersistedDevState) -> AsyncIterator[httpx.AsyncClient]:
     async with httpx.AsyncClient(
-        base_url=f"{openbao.url}/v1/", verify=False, trust_env=False, timeout=PATIENCE
+        base_url=f"{openbao.url}/v1/", verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
     ) as client:
         ids = {"role_id": state.role_id, "secret_id": state.secret_id}
         login = await client.post("auth/approle/login", json=ids)
@@ -140,7 +140,7 @@ async def test_dev_openbao_leaves_no_process_behind(tmp_path: Path) -> None:
 async def test_dev_openbao_restarts_after_sigkill(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as (openbao, _, state):
         os.kill(family(os.getpid())[0], signal.SIGKILL)
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while True:
                 try:
                     async with store_of(openbao, state):
@@ -165,7 +165,7 @@ async def test_dev_openbao_exits_with_killed_parent_and_releases_its_folder(tmp_
             partial(trio.run_process, command, stdout=subprocess.PIPE, check=False)
         )
         assert starter.stdout is not None
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await starter.stdout.receive_some()
         processes = family(starter.pid)
         starter.kill()

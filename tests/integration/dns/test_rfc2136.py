@@ -9,7 +9,7 @@ import trio
 from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from acme_manager.errors import DnsFailed
 from tests.integration.dns.servers import environ
-from tests.support.program import PATIENCE, free_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.dns_server import DnsServer, TsigKey
 
 NAME = "_acme-challenge.www.example.test"
@@ -110,7 +110,7 @@ async def test_silent_server_times_out() -> None:
     port = listeners[0].socket.getsockname()[1]
     variables = {"RFC2136_NAMESERVER": f"127.0.0.1:{port}", "RFC2136_DNS_TIMEOUT": "0.2"}
     async with listeners[0]:
-        with pytest.raises(DnsFailed, match=r"did not respond within 0\.2 s"), trio.fail_after(PATIENCE):
+        with pytest.raises(DnsFailed, match=r"did not respond within 0\.2 s"), trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await rfc2136(variables).put_txt(NAME, "value")
 
 

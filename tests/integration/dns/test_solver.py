@@ -29,7 +29,7 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ, reply, scripted
-from tests.support.program import PATIENCE, free_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.dns_server import DnsServer
 
 LAGGING = "_acme-challenge.lag.test"
@@ -102,7 +102,7 @@ async def test_resolvers_are_not_queried_for_the_record_before_it_is_written(
 
     def resolver(_count: int, query: dns.message.Message) -> dns.message.Message:
         queries.append(f"{query.question[0].name} {dns.rdatatype.to_text(query.question[0].rdtype)}")
-        return dns.query.udp(query, bind_server.address, port=port, timeout=PATIENCE)
+        return dns.query.udp(query, bind_server.address, port=port, timeout=WAIT_TIMEOUT_SECONDS)
 
     settings = attrs.evolve(
         config(bind_server), resolvers=(("127.0.0.2", port),), ask_authoritative=False, ask_resolvers=True
@@ -179,7 +179,7 @@ async def test_a_zone_that_its_parent_does_not_delegate_is_found_after_the_paren
     def resolver(count: int, query: dns.message.Message) -> dns.message.Message:
         if query.question[0].name.is_subdomain(soa.name):
             return inner(count, query)
-        return dns.query.udp(query, bind_server.address, port=bind_server.port, timeout=PATIENCE)
+        return dns.query.udp(query, bind_server.address, port=bind_server.port, timeout=WAIT_TIMEOUT_SECONDS)
 
     port = bind_server.port
     settings = attrs.evolve(config(bind_server), resolvers=(("127.0.0.5", port),))
@@ -309,7 +309,7 @@ async def test_error_names_each_server_if_none_responds(bind_server: DnsServer, 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message:
         if query.question[0].rdtype == dns.rdatatype.TXT:
             return reply(query, rcode=dns.rcode.REFUSED)
-        return dns.query.udp(query, bind_server.address, port=port, timeout=PATIENCE)
+        return dns.query.udp(query, bind_server.address, port=port, timeout=WAIT_TIMEOUT_SECONDS)
 
     async with scripted(("127.0.0.2", port), script), scripted(("127.0.0.3", port), script):
         traces = await dns01.plan_records([challenge("lag.test")])
@@ -334,7 +334,9 @@ async def test_negative_caching_does_not_fail_the_order(
 
     def cache(_count: int, query: dns.message.Message) -> dns.message.Message:
         name = query.question[0].name
-        answer = remembered.get(name) or dns.query.udp(query, bind_server.address, port=port, timeout=PATIENCE)
+        answer = remembered.get(name) or dns.query.udp(
+            query, bind_server.address, port=port, timeout=WAIT_TIMEOUT_SECONDS
+        )
         answer.id, answer.question = query.id, query.question
         answer.flags = answer.flags & ~(dns.flags.AA | dns.flags.RD) | query.flags & dns.flags.RD
         if answer.rcode() == dns.rcode.NXDOMAIN:
@@ -345,7 +347,7 @@ async def test_negative_caching_does_not_fail_the_order(
     dns01.observer = TimeoutSkippingObserver(forward_clock, showing=0)
     async with scripted(("127.0.0.2", port), cache):
         await send_dns_query(
-            Server("127.0.0.2", port), "_acme-challenge.new.auth.test", dns.rdatatype.TXT, timeout=PATIENCE
+            Server("127.0.0.2", port), "_acme-challenge.new.auth.test", dns.rdatatype.TXT, timeout=WAIT_TIMEOUT_SECONDS
         )
         traces = await dns01.plan_records([challenge("new.auth.test")])
         with capture_logs() as logs:
@@ -398,7 +400,7 @@ async def test_a_resolver_is_not_asked_before_every_authoritative_server_shows_t
 
     def resolver(count: int, query: dns.message.Message) -> dns.message.Message:
         if query.question[0].rdtype != dns.rdatatype.TXT:
-            return dns.query.udp(query, bind_server.address, port=port, timeout=PATIENCE)
+            return dns.query.udp(query, bind_server.address, port=port, timeout=WAIT_TIMEOUT_SECONDS)
         events.append("resolver")
         return reply(query, *([traces[0]["value"]] if count > 1 else []))
 

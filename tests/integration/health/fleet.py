@@ -17,7 +17,7 @@ from tests.integration.site import eventually
 from tests.support.agent import Agent
 from tests.support.fork_server import QUICK_PRESENCE
 from tests.support.network_location import trusting
-from tests.support.program import PATIENCE, Program, new_folder
+from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, new_folder
 
 ISSUER = "private"
 PORTS = {"nginx": 443, "haproxy": 7001}  # the agent has to find out that the second port is worth a probe
@@ -95,7 +95,7 @@ class Host:
             return service != "haproxy" or "Loading success" in program.log()
 
         await program.ready(shake_hands)
-        await eventually(has_loaded, PATIENCE)
+        await eventually(has_loaded, WAIT_TIMEOUT_SECONDS)
         return program
 
     async def start_leftover_haproxy(self) -> None:

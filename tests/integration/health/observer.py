@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from tests.integration.health.fleet import PORTS, Host
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao
 
 _HANDSHAKES_AT_SHARED_PORT = 40
@@ -53,7 +53,7 @@ async def create_client(bao: OpenBao, folder: Path, *, rsa_only: bool = False) -
 async def fetch_serial(client: ssl.SSLContext, address: str, port: int, name: str) -> int | Answer:
     """Return the serial number of the certificate that a client accepts for a name, or else REJECTED or NONE."""
     try:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             async with await trio.open_tcp_stream(address, port) as connection:
                 tls = trio.SSLStream(connection, client, server_hostname=name)
                 await tls.do_handshake()

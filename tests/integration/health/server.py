@@ -18,11 +18,11 @@ from tests.integration.issuance.pki_site import POLICY, READ_ROLES, create_engin
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.fork_server import QUICK_PRESENCE
 from tests.support.node import AS_ADMINISTRATOR, Node, new_node
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.mailbox import mailbox
 from tests.support.servers.openbao import OpenBao, openbao
 
-TIMEOUT_SECONDS = 3 * PATIENCE
+TIMEOUT_SECONDS = 3 * WAIT_TIMEOUT_SECONDS
 
 
 async def retry(check: Callable[[], Awaitable[Any]]) -> Any:

@@ -15,7 +15,7 @@ from random import Random
 
 from tests.integration.health.layouts import ANY_ADDRESS, Layout, Listener, VirtualHost
 from tests.integration.site import eventually
-from tests.support.program import PATIENCE, Program, executes, new_folder
+from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, executes, new_folder
 
 
 class WebServer(ABC):
@@ -51,7 +51,7 @@ class WebServer(ABC):
             assert self.program.alive, log
             return self._loaded_message in log and not any(map(executes, old_workers))
 
-        await eventually(has_loaded, PATIENCE)
+        await eventually(has_loaded, WAIT_TIMEOUT_SECONDS)
 
     def copy_configuration(self, destination: Path) -> None:
         shutil.copytree(self.folder, destination / self.name, ignore=shutil.ignore_patterns("*.pem", "temp"))

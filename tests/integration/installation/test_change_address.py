@@ -25,7 +25,7 @@ from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.fork_server import completed
 from tests.support.mutual_tls import ISSUERS, SERVER_ISSUER
 from tests.support.node import API_KEY, Node
-from tests.support.program import PATIENCE, free_port, get
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port, get
 
 OLD_HOST = "127.0.0.1"
 NEW_HOST = "localhost"
@@ -83,7 +83,7 @@ async def try_saving_root(root_file: Path, server: Node) -> bool:
 async def has_trusted_certificate(root_file: Path, url: str) -> bool:
     async with httpx.AsyncClient(verify=ssl.create_default_context(cafile=root_file), trust_env=False) as client:
         try:
-            return (await client.get(f"{url}/ready", timeout=PATIENCE)).is_success
+            return (await client.get(f"{url}/ready", timeout=WAIT_TIMEOUT_SECONDS)).is_success
         except httpx.ConnectError:
             return False
 

@@ -30,7 +30,7 @@ from acme_manager.ports.storage import Storage
 from acme_manager.util.clock import SystemClock
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.challtestsrv import Challtestsrv
 
 ACCOUNT = "certificates/.acme-manager/accounts/ca"  # path in storage
@@ -61,7 +61,7 @@ class DnsSolver:
                 await self.server.set_txt(trace["host"], trace["value"])
             yield records[self.room :]
         finally:
-            with trio.move_on_after(PATIENCE, shield=True):
+            with trio.move_on_after(WAIT_TIMEOUT_SECONDS, shield=True):
                 await self.remove_records(records)
 
     async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
@@ -143,7 +143,7 @@ async def issue(
     resume: PlacedOrder | None = None,
 ) -> IssuedChain:
     recorder = Record() if record is None else record
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         return await obtain(issuer, request, solver, placed=recorder.on_placed, step=recorder.on_step, resume=resume)
 
 

@@ -113,7 +113,7 @@ async def open_pki_site(folder):
         open_acme_test_server(clock=SystemClock()) as acme_server,
     ):
         await create_engine(bao)
-        api = Api(world=acme_server.world, services=acme_server.world.services, app=acme_server.http.app)
+        api = Api(harness=acme_server.harness, services=acme_server.harness.services, app=acme_server.http.app)
         site = PkiSite(bao=bao, acme_server=acme_server, api=api, make_issuer=make_issuer)
         site.configure("private")
         with api.services.catalogue.certificates.watch_state():

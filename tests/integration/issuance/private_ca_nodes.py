@@ -52,7 +52,7 @@ class CaNode:
     ca: EnginePrivateCa
 
     async def set_up_engine(self) -> None:
-        await BuiltinCaMaintainer(self.api.world.base, self.vault.get_pki_engine).run_once()
+        await BuiltinCaMaintainer(self.api.harness.base, self.vault.get_pki_engine).run_once()
 
     async def issue(self, name: str, **fields: Any) -> list[x509.Certificate]:
         """Issue a certificate, and return its chain."""
@@ -89,7 +89,7 @@ async def open_ca_node(storage: VaultConfig, clock: ShiftedClock, *, built_in: b
         open_server(storage=vault, clock=clock) as server,
         server.client() as client,
     ):
-        base = server.api.world.base
+        base = server.api.harness.base
         if built_in:
             settings = base.context.settings
             settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig()))

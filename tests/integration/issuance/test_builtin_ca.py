@@ -46,12 +46,12 @@ from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.fork_server import completed
 from tests.support.manual import run_blocks, save_login
 from tests.support.node import API_KEY
-from tests.support.program import PATIENCE, free_ports
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_ports
 from tests.support.servers.nginx import nginx
 from tests.support.servers.openbao import openbao
 from tests.support.servers.reverse_proxies import apache, haproxy
 from tests.unit.domain.private_ca.external_root import new_root, sign
-from tests.unit.services.harness import MovableClock, open_world
+from tests.unit.services.harness import MovableClock, open_harness
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = [
@@ -168,7 +168,7 @@ async def status(agent: Agent, role: str) -> int:
     }}"""
     async with nginx(agent.folder, {}, server):
         transport = httpx.AsyncHTTPTransport(uds=str(address), verify=context)
-        async with httpx.AsyncClient(transport=transport, timeout=PATIENCE) as caller:
+        async with httpx.AsyncClient(transport=transport, timeout=WAIT_TIMEOUT_SECONDS) as caller:
             answer = await caller.get("https://127.0.0.1/")
         assert not resumes(str(address)), "a session outlives a revocation"
     address.unlink()
@@ -196,7 +196,7 @@ async def check_haproxy_and_apache(agent: Agent) -> None:
     async with (
         haproxy(agent.folder, rules, haproxy_port),
         apache(agent.folder, "\n".join(directives), apache_port),
-        httpx.AsyncClient(verify=context, timeout=PATIENCE) as caller,
+        httpx.AsyncClient(verify=context, timeout=WAIT_TIMEOUT_SECONDS) as caller,
     ):
         statuses = [
             (await caller.get(f"https://127.0.0.1:{port}/")).status_code for port in (haproxy_port, apache_port)
@@ -222,16 +222,16 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
     """The server's clock starts three years ago. By OpenBao's clock, the first intermediate expires in ten days."""
     clock = MovableClock(SystemClock().now() - timedelta(days=1085))
     config = IssuerConfig(name="house", type=VAULT_PKI, role="clients")
-    async with openbao(tmp_path) as bao, open_world(clock=clock) as world:
+    async with openbao(tmp_path) as bao, open_harness(clock=clock) as harness:
         rights = 'path "pki/*" { capabilities = ["create", "read", "update", "list"] }\n'
         await set_policy(bao, "house", rights + rights.replace("pki/*", "sys/mounts/pki"))
         role = await make_role(bao, token_policies=["shipped", "house"])
-        settings = world.base.context.settings
+        settings = harness.base.context.settings
         settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers={"house": config}))
         async with open_vault(role, CollectorRegistry()) as vault:
-            maintainer = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
+            maintainer = BuiltinCaMaintainer(harness.base, vault.get_pki_engine)
             metrics = IssuanceMetrics.for_registry(CollectorRegistry())
-            records = PrivateCaRecords(world.base.collections)
+            records = PrivateCaRecords(harness.base.collections)
 
             def new_ca() -> EnginePrivateCa:
                 return EnginePrivateCa(
@@ -239,7 +239,7 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
                     vault.get_pki_engine("pki"),
                     records,
                     clock,
-                    storage_format=world.cluster.get_data_format,
+                    storage_format=harness.cluster.get_data_format,
                     built_in=True,
                 )
 
@@ -280,9 +280,9 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
             )
             stolen = (tmp_path / "chain").read_text()
             issuer = PkiIssuer(config, vault.get_pki_engine("pki"), metrics, clock, new_ca())
-            world.base.issuers.replace_all({"house": ConfiguredIssuer(config, issuer)})
+            harness.base.issuers.replace_all({"house": ConfiguredIssuer(config, issuer)})
             stored = StoredCertificate(certificate=Certificate(owner="o", issuer="house", domain="worker"), cert=stolen)
-            assert await world.removal.revocations.revoker.revoke(stored)
+            assert await harness.removal.revocations.revoker.revoke(stored)
             await bao.api(
                 "POST", "pki/issuers/import/bundle", {"pem_bundle": make_intermediate_without_crl_sign(clock.at)}
             )

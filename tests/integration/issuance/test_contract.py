@@ -13,7 +13,7 @@ from tests.contracts import acme_failure_contract, issuer_contract
 from tests.contracts.issuer_contract import CaUnderTest
 from tests.integration.issuance.helpers import DnsSolver, HttpSolver, opened
 from tests.integration.site import case
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.acme2certifier import acme2certifier
 from tests.support.servers.caddy import caddy
 from tests.support.servers.challtestsrv import challtestsrv
@@ -41,39 +41,39 @@ async def run_cases(ca: CaUnderTest, address: str = "") -> None:
     """Run each case with its own names, because CAs reuse validations, or else with one IP address."""
     for number, run_case in enumerate(CASES):
         names = (address,) if address else (f"a{number}.example.test", f"b{number}.example.test")
-        with case(run_case.__name__), trio.fail_after(2 * PATIENCE):
+        with case(run_case.__name__), trio.fail_after(2 * WAIT_TIMEOUT_SECONDS):
             await run_case(attrs.evolve(ca, names=names))
 
 
 async def test_pebble(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as world,
-        pebble(tmp_path, dns=world.dns, http_port=world.http_port) as server,
+        challtestsrv(tmp_path) as harness,
+        pebble(tmp_path, dns=harness.dns, http_port=harness.http_port) as server,
         opened(server.directory, None, ca=server.ca_pem) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(world)))
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(harness)))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the CA connects to port 80")
 async def test_caddy(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path, http01=(CADDY_SITE_ADDRESS, 80)) as world,
+        challtestsrv(tmp_path, http01=(CADDY_SITE_ADDRESS, 80)) as harness,
         caddy(tmp_path) as server,
         opened(server.directory, None, ca=server.ca_pem) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=HttpSolver(world)), CADDY_SITE_ADDRESS)
+        await run_cases(CaUnderTest(issuer=issuer, solver=HttpSolver(harness)), CADDY_SITE_ADDRESS)
 
 
 async def test_acme2certifier(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as world,
-        acme2certifier(tmp_path, dns=world.dns) as server,
+        challtestsrv(tmp_path) as harness,
+        acme2certifier(tmp_path, dns=harness.dns) as server,
         opened(server.directory, None) as issuer,
     ):
         await run_cases(
             CaUnderTest(
                 issuer=issuer,
-                solver=DnsSolver(world),
+                solver=DnsSolver(harness),
                 revokes_with_certificate_key=False,
                 explains_failed_validations=False,
             )
@@ -82,8 +82,8 @@ async def test_acme2certifier(tmp_path: Path) -> None:
 
 async def test_openbao_or_vault(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as world,
-        openbao(tmp_path, pki_acme=True, dns_resolver=world.dns) as server,
+        challtestsrv(tmp_path) as harness,
+        openbao(tmp_path, pki_acme=True, dns_resolver=harness.dns) as server,
         opened(server.directory, None) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(world)))
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(harness)))

@@ -95,8 +95,8 @@ class Paths:
         assert page.status in {303, 400}, page.text
         id = CertificateId("alice", "private", name)
         with suppress(AcmeManagerError):
-            await self.site.acme_server.world.certificates.wait_for_order(id)
-        return self.site.acme_server.world.state.certificates.get(id.key) is not None
+            await self.site.acme_server.harness.certificates.wait_for_order(id)
+        return self.site.acme_server.harness.state.certificates.get(id.key) is not None
 
     async def acme(self, name, csr):
         _, order = await self.acme_client.order(name, issuer="private")
@@ -108,10 +108,10 @@ class Paths:
         with without_csr_checks():
             if not await self.send("POST", name, csr, issuer="test"):
                 return False
-        world = self.site.acme_server.world
-        stored, version = await world.issuing.store.read_version(CertificateId("alice", name=name))
+        harness = self.site.acme_server.harness
+        stored, version = await harness.issuing.store.read_version(CertificateId("alice", name=name))
         at_private_ca = replace(stored.certificate, issuer="private", ca="")
-        await world.issuing.store.write(attrs.evolve(stored, certificate=at_private_ca), expected=version)
+        await harness.issuing.store.write(attrs.evolve(stored, certificate=at_private_ca), expected=version)
         status, _ = await self.site.call("POST", "/renew", self.headers, name=name)
         return status < 300
 
@@ -166,7 +166,7 @@ async def test_validation_alone_stops_a_csr_that_passes_all_checks(tmp_path):
                 assert not await paths.api(name, csr)
         leaves = await site.signed_leaves()
         assert [(bool(foreign_identities(leaf)), revoked) for leaf, revoked in leaves] == [(True, True)] * len(attempts)
-        assert len(site.acme_server.world.state.certificates) == 0
+        assert len(site.acme_server.harness.state.certificates) == 0
 
         for attribute, text in ((csrs.UID, "UID=root"), (csrs.SERIAL_NUMBER, "serialNumber=root")):
             csr = csrs.as_parameter(csrs.build_csr([own, csrs.rdn((attribute, "root"))]))

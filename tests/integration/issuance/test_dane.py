@@ -16,7 +16,7 @@ import trio
 from tests.integration.site import eventually, open_site
 from tests.support.agent import agent_of
 from tests.support.node import AS_ADMINISTRATOR
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 DOMAIN = "mail.auth.test"
 
@@ -25,7 +25,7 @@ def publish(server, record):
     keyring = dns.tsigkeyring.from_text({server.key.name: server.key.secret})
     update = dns.update.Update("auth.test", keyring=keyring, keyalgorithm=server.key.algorithm)
     update.replace("_25._tcp.mail", 0, "TLSA", record)
-    assert dns.query.tcp(update, server.address, port=server.port, timeout=PATIENCE).rcode() == 0
+    assert dns.query.tcp(update, server.address, port=server.port, timeout=WAIT_TIMEOUT_SECONDS).rcode() == 0
 
 
 async def dane_client_accepts(agent, record):
@@ -43,7 +43,7 @@ async def dane_client_accepts(agent, record):
         await nursery.start(trio.serve_listeners, handshake, listeners)
         address = f"127.0.0.1:{listeners[0].transport_listener.socket.getsockname()[1]}"
         command = ["openssl", "s_client", "-connect", address, "-dane_tlsa_domain", DOMAIN, "-dane_tlsa_rrdata", record]
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             done = await trio.run_process(command, stdin=b"", capture_stdout=True, stderr=subprocess.STDOUT)
         nursery.cancel_scope.cancel()
     return b"matched EE certificate" in done.stdout

@@ -19,10 +19,10 @@ from tests.support.servers.challtestsrv import challtestsrv
 
 async def test_persistent_record_authorizes_name_and_wildcard(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as world,
-        acme2certifier(tmp_path, dns=world.dns, caa_identity="ca.test", persist=True) as ca,
+        challtestsrv(tmp_path) as harness,
+        acme2certifier(tmp_path, dns=harness.dns, caa_identity="ca.test", persist=True) as ca,
     ):
-        lookup = DnsLookup(DnsConfig(resolvers=(world.dns,), ask_authoritative=False))
+        lookup = DnsLookup(DnsConfig(resolvers=(harness.dns,), ask_authoritative=False))
         solver = DnsPersistSolver(lambda: lookup, SystemClock())
         async with opened(ca.directory, None) as issuer:
             name, plain, wide = parse_identifier("a.example.test"), ["a.example.test"], ["*.a.example.test"]
@@ -31,14 +31,14 @@ async def test_persistent_record_authorizes_name_and_wildcard(tmp_path: Path) ->
             ):
                 await issue(issuer, make_request(*plain), solver)
             account = (await issuer.fetch_metadata()).account
-            await world.set_txt(
+            await harness.set_txt(
                 get_persist_record_name(name), DnsPersistGrant(issuers=("ca.test",), account=account).format_txt_value()
             )
             request = make_request(*plain)
             assert leaf_matches_csr_key((await issue(issuer, request, solver)).chain, request.csr)
             with pytest.raises(DnsFailed, match="policy=wildcard"):
                 await issue(issuer, make_request(*wide), solver)
-            await world.set_txt(
+            await harness.set_txt(
                 get_persist_record_name(name),
                 DnsPersistGrant(issuers=("ca.test",), account=account, wildcard=True).format_txt_value(),
             )

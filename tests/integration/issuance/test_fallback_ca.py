@@ -16,7 +16,7 @@ import httpx
 from tests.integration.site import eventually
 from tests.support.faults import FaultProxy, busy, fault_proxy
 from tests.support.node import node
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.bind import bind
 from tests.support.servers.openbao import openbao
 from tests.support.servers.pebble import pebble
@@ -77,7 +77,7 @@ async def test_fallback_ca_issues_where_caa_records_allow(tmp_path: Path) -> Non
             stored = (await client.get("/api/v1/certificate/first/goes-back.example.test")).json()
             return "issued_by" not in stored and await cas[0].status(int(stored["serial"], 16)) == "Valid"
 
-        await eventually(has_returned, within=PATIENCE + SHORT)  # without a request
+        await eventually(has_returned, within=WAIT_TIMEOUT_SECONDS + SHORT)  # without a request
 
 
 def ordered(ca: FaultProxy) -> set[str]:

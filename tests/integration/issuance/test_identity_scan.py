@@ -56,13 +56,13 @@ async def issue_some(site, headers):
 
 async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, monkeypatch):
     async with open_pki_site(tmp_path) as site:
-        world, admin = site.acme_server.world, await administrator(site.api)
-        revocations = world.removal.revocations
+        harness, admin = site.acme_server.harness, await administrator(site.api)
+        revocations = harness.removal.revocations
         misissued = await issue_some(site, site.api.token())
-        scan = IdentityScan(deps=world.base, revocations=revocations)
+        scan = IdentityScan(deps=harness.base, revocations=revocations)
 
         with case("a scan continues after a storage outage"):
-            read, reads = world.storage.get, []
+            read, reads = harness.storage.get, []
 
             async def failing_once(key, version=None):
                 reads.append(key)
@@ -70,7 +70,7 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
                     raise StorageUnavailable("sealed")
                 return await read(key, version)
 
-            monkeypatch.setattr(world.storage, "get", failing_once)
+            monkeypatch.setattr(harness.storage, "get", failing_once)
             with pytest.raises(StorageUnavailable):
                 await scan.run_once()
             with capture_logs() as logs:
@@ -97,15 +97,15 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
             await site.bao.api("GET", "pki/crl/rotate")
             await revocations.revoke_replaced(CertificateId("alice", "private", "earlier"), None)
             assert await scan.run_once() == {"findings": 1}
-            await world.removal.delete(CertificateId("alice", "private", "current"), revoke=True)
+            await harness.removal.delete(CertificateId("alice", "private", "current"), revoke=True)
 
         with case("while a node of an earlier release may lead, each leader scans"), monkeypatch.context() as patch:
-            patch.setattr(world.cluster, "get_data_format", lambda: formats.VALIDATED_IDENTITIES - 1)
+            patch.setattr(harness.cluster, "get_data_format", lambda: formats.VALIDATED_IDENTITIES - 1)
             assert await scan.run_once() == {"findings": 0}
             assert await alerts(admin) == {}
-            assert await IdentityScan(deps=world.base, revocations=revocations).run_once() == {"findings": 0}
+            assert await IdentityScan(deps=harness.base, revocations=revocations).run_once() == {"findings": 0}
 
         await scan.run_once()
         reads.clear()
-        assert await IdentityScan(deps=world.base, revocations=revocations).run_once() == {}
+        assert await IdentityScan(deps=harness.base, revocations=revocations).run_once() == {}
         assert reads == [], "a clean result is final"

@@ -74,18 +74,18 @@ FAULTS = {
 
 
 async def alerts_after_health_check(site):
-    world = site.acme_server.world
+    harness = site.acme_server.harness
     await IssuerHealthChecker(
-        world.base.issuers, world.issuer_health, world.issuing.store, WakeupEvent()
+        harness.base.issuers, harness.issuer_health, harness.issuing.store, WakeupEvent()
     ).check_all_issuers()
-    alerts = await compute_viewed_alerts(world.services)
+    alerts = await compute_viewed_alerts(harness.services)
     # The open role and the failed renewals of these tests have alerts of their own.
     return [alert for alert in alerts if alert.key == "issuer private"]
 
 
 async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fallback(tmp_path):
     async with open_pki_site(tmp_path) as site:
-        headers, world = site.api.token(), site.acme_server.world
+        headers, harness = site.api.token(), site.acme_server.harness
         await create_engine(site.bao, "spare")
         site.configure("spare", engine="spare")
         assert (await site.call("POST", "", headers, **SHOP))[0] == 201
@@ -108,11 +108,11 @@ async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fall
                 assert (status, problem["type"]) == (500, "/problems/private-ca-fault")
                 assert explanation in problem["detail"]
                 with pytest.raises(PrivateCaFault) as fault:
-                    await world.certificates.renew(SHOP_ID, "due")
+                    await harness.certificates.renew(SHOP_ID, "due")
                 assert classify_issuance_error(fault.value).counted
 
                 site.configure("private", fallback=("spare",))
-                assert (await world.certificates.renew(SHOP_ID, "due")).certificate.issued_by == "spare"
+                assert (await harness.certificates.renew(SHOP_ID, "due")).certificate.issued_by == "spare"
 
                 await site.bao.api("DELETE", "sys/mounts/pki")
                 await create_engine(site.bao)
@@ -122,7 +122,7 @@ async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fall
 
 
 async def check_roles(site, headers):
-    world = site.acme_server.world
+    harness = site.acme_server.harness
     with case("a name that the role forbids is not taken to the fallback"):
         await site.bao.api("POST", "pki/roles/open", {"allowed_domains": "example.org", "key_type": "any"})
         status, problem = await site.call("POST", "/renew", headers, **SHOP)
@@ -133,7 +133,7 @@ async def check_roles(site, headers):
         site.configure("private")
         await site.bao.api("POST", "pki/roles/open", {**OPEN_ROLE, "generate_lease": True})
         with pytest.raises(PrivateCaFault, match="generate_lease=false"):
-            await world.certificates.renew(SHOP_ID, "due")
+            await harness.certificates.renew(SHOP_ID, "due")
 
     with case("a role with its own issuer is healthy although the default has expired"):
         await set_policy(site.bao, "pki", POLICY + READ_ROLES)
@@ -155,7 +155,7 @@ async def check_roles(site, headers):
 
 async def test_certificate_without_a_requested_name_is_revoked_and_the_old_one_stays(tmp_path):
     async with open_pki_site(tmp_path) as site:
-        headers, world = site.api.token(), site.acme_server.world
+        headers, harness = site.api.token(), site.acme_server.harness
         role = {**OPEN_ROLE, "organization": "Example", "ou": "Shop", "country": "DE"}
         await site.bao.api("POST", "pki/roles/open", role)
         _, good = await site.call("POST", "", headers, **SHOP, san="*.shop.example.com")
@@ -179,15 +179,15 @@ async def test_certificate_without_a_requested_name_is_revoked_and_the_old_one_s
         with case("a revocation that fails is repeated later"):
             await set_policy(site.bao, "pki", POLICY.replace("+/revoke", "other/revoke"))
             with capture_logs() as logs, pytest.raises(CertificateRejected):
-                await world.certificates.renew(SHOP_ID, "due")
+                await harness.certificates.renew(SHOP_ID, "due")
             assert any(line["event"].startswith("certificate not revoked yet") for line in logs)
             await set_policy(site.bao, "pki", POLICY)
-            unrevoked = world.removal.revocations.unrevoked
+            unrevoked = harness.removal.revocations.unrevoked
             await unrevoked.load()
             assert (await unrevoked.run_once())["revoked"] == 1
 
-        assert (await world.certificates.get(SHOP_ID)).cert == good["cert"]
-        assert len(world.state.certificates) == 1
+        assert (await harness.certificates.get(SHOP_ID)).cert == good["cert"]
+        assert len(harness.state.certificates) == 1
 
         with case("the fallback CA takes over"):
             await site.bao.api("POST", "pki/roles/whole", OPEN_ROLE)

@@ -33,11 +33,11 @@ from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.mutual_tls import SERVER_ISSUER, mutual_tls
 from tests.support.pkilint import pkilint_errors
-from tests.support.program import PATH, PATIENCE, find_program, free_port, new_folder
+from tests.support.program import PATH, WAIT_TIMEOUT_SECONDS, find_program, free_port, new_folder
 from tests.support.servers.nginx import nginx
 from tests.support.servers.openbao import openbao
 from tests.support.servers.reverse_proxies import apache, haproxy
-from tests.unit.services.harness import MovableClock, open_world
+from tests.unit.services.harness import MovableClock, open_harness
 
 PAGE = list(blocks("docs/reference/private-ca-options.md"))
 [OFFLINE_ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
@@ -74,11 +74,11 @@ async def created_by_the_server(bao):
     rights = 'path "pki/*" { capabilities = ["create", "read", "update", "list"] }\n'
     await set_policy(bao, "private-ca", rights + rights.replace("pki/*", "sys/mounts/pki"))
     role = await make_role(bao, token_policies=["shipped", "private-ca"])
-    async with open_world(clock=clock) as world, open_vault(role, CollectorRegistry()) as vault:
-        settings = world.base.context.settings
+    async with open_harness(clock=clock) as harness, open_vault(role, CollectorRegistry()) as vault:
+        settings = harness.base.context.settings
         issuers = {"private": IssuerConfig(name="private", type=VAULT_PKI, role="clients")}
         settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers=issuers))
-        private_ca = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
+        private_ca = BuiltinCaMaintainer(harness.base, vault.get_pki_engine)
         await private_ca.run_once()
         with case("without an external URL, there is no distribution point"), pytest.raises(x509.ExtensionNotFound):
             distribution_point(x509.load_pem_x509_certificate((await sign(bao, "clients", "a.example.com")).encode()))
@@ -118,7 +118,7 @@ async def created_by_the_server(bao):
 async def created_by_the_vault_recipe(bao, folder):
     await run_vault_commands(SET_UP + VAULT_CRL_URLS, bao, folder)
     chain = await sign(bao, "clients", "a.example.com")
-    async with httpx.AsyncClient(trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         answer = await client.get(distribution_point(x509.load_pem_x509_certificate(chain.encode())))
     crl = x509.load_der_x509_crl(answer.raise_for_status().content)
     assert crl.next_update_utc - crl.last_update_utc == timedelta(days=14)
@@ -149,7 +149,7 @@ async def test_pkilint_objects_only_to_kinds_of_names_that_it_does_not_know(tmp_
 
 async def run_client(*argv, env=None):
     """Run a TLS client, and return what it prints."""
-    with trio.fail_after(3 * PATIENCE):
+    with trio.fail_after(3 * WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process(
             [find_program(argv[0]), *map(str, argv[1:])], capture_stdout=True, capture_stderr=True, check=False, env=env
         )
@@ -161,7 +161,7 @@ async def python_client(site, client, url):
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_CRL_CHECK_CHAIN
     context.load_verify_locations(site.crl_file)
     context.load_cert_chain(client.chain, client.key)
-    async with httpx.AsyncClient(verify=context, trust_env=False, timeout=PATIENCE) as caller:
+    async with httpx.AsyncClient(verify=context, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as caller:
         try:
             return str((await caller.get(url)).status_code)
         except httpx.TransportError as error:

@@ -55,18 +55,18 @@ async def open_node(folder, *, built_in=False):
 
 async def run_checks(node):
     """Run the periodic checks, and return the issuer's warning."""
-    world = node.api.world
+    harness = node.api.harness
     await node.api.services.private_cas.revalidate()
     await IssuerHealthChecker(
-        world.base.issuers, world.issuer_health, world.issuing.store, WakeupEvent()
+        harness.base.issuers, harness.issuer_health, harness.issuing.store, WakeupEvent()
     ).check_all_issuers()
-    health = world.issuer_health.get(CLIENT_ISSUER)
+    health = harness.issuer_health.get(CLIENT_ISSUER)
     assert health.ok, health.error
     return health.warning
 
 
 def get_renewal_state(node):
-    state = node.api.world.state
+    state = node.api.harness.state
     return state.get_renewal_state(state.certificates.get(WORKER.key))
 
 
@@ -83,7 +83,7 @@ async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeyp
     root = make_ca("Root")
     policy = make_ca("Policy", root, end=SystemClock().now() + 170 * DAY)
     async with open_node(tmp_path) as (bao, node):
-        certificates = node.api.world.certificates
+        certificates = node.api.harness.certificates
         await bao.api("POST", "sys/mounts/pki", {"type": "pki"})
         await bao.api("POST", "pki/roles/clients", OPEN_ROLE)
         await import_ca(bao, make_ca("First", root), signs=True)
@@ -126,7 +126,7 @@ async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeyp
             buyer = Buyer(node.api, node.api.token())
             await buyer.upload("\n".join([pem, *issued["data"]["ca_chain"]]).encode(), OWN_KEY, name="own")
             await buyer.buy()
-            state = node.api.world.state
+            state = node.api.harness.state
             imports = [state.certificates.get(key) for key in ("alice/own", "alice/shop")]
             await run_checks(node)
             assert [state.get_renewal_state(record).defect for record in imports] == ["", ""]
@@ -138,7 +138,7 @@ async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeyp
 
 async def sign_offline(node, name, *cas, **dates):
     """Have the first of these offline CAs sign an intermediate, and import the result."""
-    base = node.api.world.base
+    base = node.api.harness.base
     await create_intermediate_csr(base.storage, base.certificate_prefix)
     bundle = await PrivateCaRecords(base.collections).read_builtin_bundle()
     key = read_private_key(bundle.rpartition("END CERTIFICATE-----")[2])
@@ -148,7 +148,7 @@ async def sign_offline(node, name, *cas, **dates):
 
 
 async def set_storage_format(node, version):
-    base = node.api.world.base
+    base = node.api.harness.base
     path = IDENTITY.build_path(base.certificate_prefix)
     identity = identity_to_json(StorageIdentity(id="cluster", format=version))
     await base.storage.put(path, identity, expected=(await base.storage.get(path)).version)
@@ -184,7 +184,7 @@ async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
             assert await run_checks(node) == ""
             assert get_renewal_state(node).defect == "the root 'CN=Root' is retired"
             assert not await list_crl_signers(node) & {"CN=Root", "CN=Policy"}
-            await node.api.world.certificates.renew(WORKER, "test")
+            await node.api.harness.certificates.renew(WORKER, "test")
             await run_checks(node)
             assert get_renewal_state(node).defect == ""
 
@@ -195,7 +195,7 @@ async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_re
         api = node.api
 
         def install_current_version():
-            current = api.world.state.certificates.get(WORKER.key)
+            current = api.harness.state.certificates.get(WORKER.key)
             installed = InstalledCertificate(
                 issuer=CLIENT_ISSUER, domain="worker", serial=current.serial, fingerprint=current.fingerprint
             )
@@ -217,7 +217,7 @@ async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_re
         await api.services.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
         if not is_renewed_first:
             await run_checks(node)
-        await api.world.certificates.renew(WORKER, "test")
+        await api.harness.certificates.renew(WORKER, "test")
         if is_renewed_first:
             await run_checks(node)
         assert await read_status() == ("outage", "attention")
@@ -235,7 +235,7 @@ async def test_revocation_that_a_restore_has_kept_reaches_the_crl_and_holds_the_
         await node.ca.records.add_revoked(leaf)
         await node.api.services.private_cas.reconcile()
         assert (await node.ca.read_published()).lists_certificate(leaf)
-        held = node.api.world.state.certificates.get(WORKER.key)
+        held = node.api.harness.state.certificates.get(WORKER.key)
         with pytest.raises(NameOnHold):
             node.api.services.access.restore_reviews.reject_held_names(None, held, held)
 
@@ -244,9 +244,9 @@ async def lose_engine_and_notice_rollback(bao, node):
     await bao.api("DELETE", "sys/mounts/pki")
     await node.set_up_engine()
     await node.trust()  # a host asks before the leader has noticed
-    await node.api.world.base.collections.reconcile(after_rollback=True)
+    await node.api.harness.base.collections.reconcile(after_rollback=True)
     await node.api.services.access.restore_reviews.record_rollback([], [])
-    node.api.world.base.clock.offset += timedelta(seconds=61)  # the next periodic check
+    node.api.harness.base.clock.offset += timedelta(seconds=61)  # the next periodic check
     await node.api.services.private_cas.revalidate()
 
 
@@ -255,11 +255,11 @@ async def test_running_leader_restores_a_revocation_that_storage_and_engine_have
         await node.set_up_engine()
         leaf, _ = await node.issue("worker")
         await node.ca.revoke_certificate(leaf)
-        prefix = node.api.world.base.certificate_prefix
+        prefix = node.api.harness.base.certificate_prefix
         await node.vault.purge(PRIVATE_CA_REVOKED.build_path(prefix, f"{leaf.serial_number:x}"))
         await lose_engine_and_notice_rollback(bao, node)
         assert await node.listed_serials() == {leaf.serial_number}
-        held = node.api.world.state.certificates.get(WORKER.key)
+        held = node.api.harness.state.certificates.get(WORKER.key)
         with pytest.raises(NameOnHold):
             node.api.services.access.restore_reviews.reject_held_names(None, held, held)
 
@@ -276,18 +276,18 @@ async def test_ca_recovers_from_a_rollback_that_leaves_only_a_retired_root(tmp_p
         (await node.as_admin("roots/retire", fingerprint=old, force=True)).raise_for_status()
 
         await records.replace_builtin_bundle(await records.read_builtin_bundle(), old_bundle)
-        await node.vault.purge(CA_RETIRED_ROOTS.build_path(node.api.world.base.certificate_prefix))
+        await node.vault.purge(CA_RETIRED_ROOTS.build_path(node.api.harness.base.certificate_prefix))
         await lose_engine_and_notice_rollback(bao, node)
         assert (await node.trust()).status_code == 503
         with pytest.raises(IssuanceFailed, match="issuer add-root"):
-            await node.api.world.certificates.renew(WORKER, "test")
+            await node.api.harness.certificates.renew(WORKER, "test")
         with pytest.raises(Unavailable, match="issuer add-root"):
             await node.api.services.private_cas.get_trust_bundle(CLIENT_ISSUER)
 
         with case("the steps in 'Roots after a restore'"):
             (await node.as_admin("roots")).raise_for_status()
             (await node.as_admin("roots/retire", fingerprint=old, force=True)).raise_for_status()
-            await node.api.world.certificates.renew(WORKER, "test")
+            await node.api.harness.certificates.renew(WORKER, "test")
             (await node.as_admin("roots/retire", fingerprint=lost, lost=True)).raise_for_status()
         assert (await run_checks(node), get_renewal_state(node).defect) == ("", "")
         assert {root.fingerprint for root in (await node.ca.fetch_trust_bundle()).retired_roots} == {old, lost}
@@ -315,9 +315,9 @@ async def test_certificate_that_was_renewed_before_its_hold_is_held_too(tmp_path
         leaf, _ = await node.issue("worker")
         await node.ca.read_published()
         await reviews.record_rollback([], [])
-        revoked = RevokedSerials(node.api.world.base)
+        revoked = RevokedSerials(node.api.harness.base)
         revoked.record_serial(f"{leaf.serial_number:x}", CLIENT_ISSUER, leaf.not_valid_after_utc)
-        await node.api.world.certificates.renew(WORKER, "requested")
+        await node.api.harness.certificates.renew(WORKER, "requested")
         await node.ca.records.add_revoked(leaf)
         await node.api.services.private_cas.reconcile()
         assert reviews.list_held_certificates() == [WORKER.key]

@@ -158,7 +158,7 @@ async def unknown_serial_is_added_to_the_crl(bao: OpenBao, leader: CaNode, other
     before = await other.listed_serials()
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
     with monkeypatch.context() as mixed_versions:
-        mixed_versions.setattr(leader.api.world.cluster, "get_data_format", lambda: 16)
+        mixed_versions.setattr(leader.api.harness.cluster, "get_data_format", lambda: 16)
         assert_refused(await leader.as_admin("revocations", serial=serial, force=True), 409, "on all nodes")
     assert (await leader.as_admin("revocations", serial=serial, force=True)).is_success
     assert await other.listed_serials() == before | {UNKNOWN_SERIAL}
@@ -174,7 +174,7 @@ async def only_a_signed_crl_restores_revocations(bao: OpenBao, leader: CaNode) -
 
     valid = await issue_directly(bao, "valid")
     before = await leader.listed_serials()
-    now = leader.api.world.base.clock.now()
+    now = leader.api.harness.base.clock.now()
     assert (await report(serials=[f"{valid.serial_number:x}"])).json() == {"droppable": [], "restored": 0}
     forged = CrlCa().crl(now, [valid.serial_number, *range(2**150, 2**150 + 25_000)])  # above the usual limit of 1 MiB
     assert (await report(crl=forged)).raise_for_status().json()["restored"] == 0
@@ -234,7 +234,7 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "in-use")
     await a_host_with_an_earlier_version_keeps_the_root(leader, old["fingerprint"], in_use)
     with monkeypatch.context() as mixed_versions:
-        mixed_versions.setattr(leader.api.world.cluster, "get_data_format", lambda: 16)
+        mixed_versions.setattr(leader.api.harness.cluster, "get_data_format", lambda: 16)
         assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "on all nodes")
     page = await admin.get(f"root-retire?issuer={CLIENT_ISSUER}&fingerprint={old['fingerprint']}")
     assert "On hosts: gate" in page.text

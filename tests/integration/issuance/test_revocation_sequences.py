@@ -201,7 +201,7 @@ class Scenario:
 
     async def change_leader(self) -> None:
         self.nodes.reverse()
-        await self.leader.api.world.reconciler.take_over_as_leader()
+        await self.leader.api.harness.reconciler.take_over_as_leader()
         await self.maintain()
 
     async def jump_clock(self) -> None:

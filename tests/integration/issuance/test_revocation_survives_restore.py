@@ -17,7 +17,7 @@ from tests.integration.site import case, csr_for, eventually
 from tests.integration.storage.roles import set_policy
 from tests.support.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PAGE = [*blocks("docs/certificates/revocation.md"), *blocks("docs/reference/revocation-behavior.md")]
 [ADD_TO_CRL] = (block.text for block in blocks("docs/reference/private-ca-options.md") if block.language == "hcl")
@@ -189,7 +189,7 @@ async def run_commands(commands: str, site: MutualTls) -> str:
         "ACME_MANAGER_URL": site.node.url,
         "ACME_MANAGER_API_KEY": AS_ADMINISTRATOR["X-API-Key"],
     }
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process(
             ["bash", "-euo", "pipefail", "-c", commands], capture_stdout=True, env=environ, cwd=site.folder
         )

@@ -12,7 +12,7 @@ import trio
 
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
 from tests.integration.issuance.helpers import opened
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 Talk = Callable[[trio.SocketStream], Awaitable[None]]
 
@@ -43,7 +43,7 @@ async def test_endless_response_is_cut_off(tmp_path: Path) -> None:
             await stream.send_all(b" " * 65536)
 
     async with _server(flood) as url, opened(url, tmp_path) as issuer:
-        with trio.fail_after(PATIENCE), pytest.raises(IssuerUnavailable, match="more than 1048576 bytes"):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS), pytest.raises(IssuerUnavailable, match="more than 1048576 bytes"):
             await issuer.check_account()
 
 
@@ -60,7 +60,7 @@ async def test_closed_keepalive_connection_is_replaced_without_delay(tmp_path: P
 
     async with _server(once) as url, opened(url, tmp_path) as issuer:
         client = issuer._client
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await client.get_directory()
             await client.get_directory(refresh=True)
     assert served == 2
@@ -82,7 +82,10 @@ async def test_malformed_http_is_reported_after_retries(tmp_path: Path, answer: 
         await stream.send_all(answer)
 
     async with _server(babble) as url, opened(url, tmp_path) as issuer:
-        with trio.fail_after(PATIENCE), pytest.raises((IssuerUnavailable, IssuanceFailed), match="GET http://127"):
+        with (
+            trio.fail_after(WAIT_TIMEOUT_SECONDS),
+            pytest.raises((IssuerUnavailable, IssuanceFailed), match="GET http://127"),
+        ):
             await issuer.check_account()
 
 
@@ -101,7 +104,7 @@ async def test_a_connection_is_used_again_until_the_ca_wants_it_closed(tmp_path:
             await stream.send_all(_ANSWER % (len(_DIRECTORY), last, _DIRECTORY))
 
     async with _server(thrice) as url, opened(url, tmp_path) as issuer:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             for _ in range(4):
                 await issuer._client.get_directory(refresh=True)
     assert served == [3, 1]
@@ -115,7 +118,7 @@ async def test_a_request_arrives_in_one_piece(tmp_path: Path) -> None:
         await stream.send_all(_ANSWER % (0, b"", b""))
 
     async with _server(note) as url, opened(url, tmp_path) as issuer:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await issuer._client.transport.send_request("POST", url, b"a body")
     assert pieces[0].endswith(b"\r\n\r\na body")
 
@@ -136,7 +139,7 @@ async def test_at_most_eight_connections_are_open(tmp_path: Path) -> None:
         open_count -= 1
 
     async with _server(hold) as url, opened(url, tmp_path) as issuer:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             async with trio.open_nursery() as nursery:
                 for _ in range(20):
                     nursery.start_soon(issuer._client.transport.send_request, "GET", url)

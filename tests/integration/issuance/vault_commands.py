@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from scripts.manual import blocks
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao, product
 
 PAGE = list(blocks("docs/reference/private-ca-options.md"))
@@ -26,5 +26,5 @@ async def run_vault_commands(commands: str, bao: OpenBao, folder: Path) -> None:
         **dict.fromkeys(("VAULT_ADDR", "BAO_ADDR"), bao.url),
         **dict.fromkeys(("VAULT_TOKEN", "BAO_TOKEN"), bao.root_token),
     }
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         await trio.run_process(["bash", "-euc", commands], capture_stdout=True, env=environ, cwd=folder)

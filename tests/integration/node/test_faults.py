@@ -10,7 +10,7 @@ import trio
 
 from tests.integration.site import Site, case, eventually, nothing_left, open_site
 from tests.support.faults import HangUp, Hold, busy
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 FINALIZE = "POST /finalize-order/"
 RequestBody = dict[str, str]
@@ -46,7 +46,7 @@ async def check_retry_after_is_honored(site: Site, client: httpx.AsyncClient, re
 
 async def check_long_retry_after_fails_immediately(site: Site, client: httpx.AsyncClient, request: RequestBody) -> None:
     site.to_ca.plan(busy("3600"), on="POST /order-plz", times=100)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         refused = await client.post("/api/v1/certificate", json=request)
     assert refused.status_code == 503, refused.text
     assert 3000 < int(refused.headers["Retry-After"]) <= 3600
@@ -67,7 +67,7 @@ async def check_client_disconnect_does_not_abort_order(
 ) -> None:
     hold = Hold()
     site.to_ca.plan(hold, on=FINALIZE)
-    with trio.move_on_after(PATIENCE) as timeout:
+    with trio.move_on_after(WAIT_TIMEOUT_SECONDS) as timeout:
         async with trio.open_nursery() as nursery:
 
             async def leave_early() -> None:

@@ -13,7 +13,7 @@ import trio
 
 from tests.integration.site import Site, case, eventually, nothing_left, open_site
 from tests.support.faults import FaultProxy, Hold
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 ORDER = r"/\.acme-manager/orders/"
 CERTIFICATE = r"/data/certificates/alice/"
@@ -53,7 +53,7 @@ async def check_order_survives_kill(site: Site, proxy: FaultProxy, pattern: str,
     proxy.plan(hold, on=pattern)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(request_expecting_disconnect, site, domain)
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await hold.reached.wait()
         await site.node.program.stop(signal.SIGKILL)
         hold.release.set()
@@ -79,7 +79,7 @@ async def test_an_order_outlives_a_pause_of_a_single_node(tmp_path, seconds):
     hold = Hold()
 
     async def pause_during_the_order():
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await hold.reached.wait()
         site.node.program.freeze()
         hold.release.set()

@@ -16,7 +16,7 @@ from tests.support import node as parts_node
 from tests.support.faults import Hold
 from tests.support.fork_server import OurProgram
 from tests.support.node import Node
-from tests.support.program import LOOPBACK, PATIENCE, Program, new_folder
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program, new_folder
 
 CERTIFICATE_REQUEST = {"issuer": "pebble", "domain": "www.example.test"}
 
@@ -69,7 +69,7 @@ async def test_idle_node_notifies_systemd_and_stops_promptly(tmp_path: Path, mon
         monkeypatch.setitem(parts_node._ENVIRONMENT, "NOTIFY_SOCKET", str(tmp_path / "notify"))
 
         async def wait_for_notification(text: str) -> None:
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 while text not in (await systemd.recv(4096)).decode():
                     pass
 
@@ -140,7 +140,9 @@ async def test_node_started_before_storage_hides_its_address_and_recovers(
 
 async def refuses_connections(node: Node) -> bool:
     """Return True once connections are refused. A connection that was never accepted ends without a response."""
-    async with httpx.AsyncClient(base_url=node.url, verify=False, trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(
+        base_url=node.url, verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
+    ) as client:
         try:
             await client.get("/health")
         except httpx.ConnectError:

@@ -17,7 +17,7 @@ from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
 from acme_manager.oidc.provider import OidcClient
 from acme_manager.util.clock import SystemClock
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.oidc import oidc_provider
 from tests.support.servers.openbao import OpenBao, openbao
 
@@ -85,7 +85,7 @@ async def authorize(bao: OpenBao, token: str, url: str) -> dict[str, Any]:
     """Authorize as OpenBao's page does after alice has logged in. The API takes the same query as the page."""
     query = dict(parse_qsl(urlsplit(url).query))
     path = f"{bao.url}/v1/identity/oidc/provider/people/authorize"
-    async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         answer = await client.get(path, params=query, headers={"X-Vault-Token": token})
     body: dict[str, Any] = answer.raise_for_status().json()
     return body

@@ -14,7 +14,7 @@ from tests.support.cluster import open_cluster, stop_gracefully
 from tests.support.faults import Hold, fault_proxy
 from tests.support.node import Node, node
 from tests.support.servers.openbao import openbao
-from tests.support.stored_certificates import OWNERS, Stock, fill
+from tests.support.stored_certificates import OWNERS, StoredCertificates, fill
 
 _COUNT = 200
 _OWNER = 7
@@ -26,7 +26,7 @@ async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_re
 ) -> None:
     async with open_cluster(tmp_path, start=False) as cluster:
         await fill(cluster.bao, _COUNT)
-        stock, (first, second, late) = Stock(), cluster.nodes
+        stock, (first, second, late) = StoredCertificates(), cluster.nodes
         expected = [stock.secret(number).certificate for number in range(_OWNER, _COUNT, OWNERS)]
         await cluster.start(first, second)
         first.token = second.token = late.token = await first.new_token(expected[0].owner)

@@ -24,7 +24,7 @@ from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.ring.types import Address
 from tests.fakes.fences import MemoryFence
-from tests.support.program import LOOPBACK, PATIENCE
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 from tests.support.servers.serf import Serf, serf
 
 KEY = base64.b64encode(bytes(range(32))).decode()
@@ -57,7 +57,7 @@ class Ours:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while not condition():  # noqa: ASYNC110 what is looked for sets no event
             await trio.sleep(0.02)
 

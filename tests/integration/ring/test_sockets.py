@@ -20,7 +20,7 @@ from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from tests.fakes.fences import MemoryFence
-from tests.support.program import EVERYWHERE, PATIENCE, free_port
+from tests.support.program import EVERYWHERE, WAIT_TIMEOUT_SECONDS, free_port
 
 # The three nodes share one process, which a busy machine can delay for longer than the default lease.
 _LEASE_SECONDS = 9.0
@@ -71,7 +71,7 @@ async def three(envelope: GossipEnvelope) -> AsyncIterator[list[Running]]:
 
 
 async def agreed(nodes: list[Running]) -> Running:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while True:
             leaders = [node for node in nodes if node.ring.is_leader()]
             if len(leaders) == 1 and {node.ring.get_leader_name() for node in nodes} == {leaders[0].ring.name}:
@@ -80,7 +80,7 @@ async def agreed(nodes: list[Running]) -> Running:
 
 
 async def all_have(nodes: list[Running], key: str, value: bytes) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while any(node.ring.get(key) != value for node in nodes):  # noqa: ASYNC110 gossip sets no event here
             await trio.sleep(0.005)
 
@@ -98,10 +98,10 @@ async def test_three_nodes_share_writes_and_survive_their_leader(envelope: Gossi
         follower = next(node for node in nodes if node is not leader)
         for number in range(20):
             leader.ring.put("certificate/now", bytes([number]))
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 await follower.ring.wait_for_stamp(leader.ring.get_latest_stamp())
             assert follower.ring.get("certificate/now") == bytes([number])
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while len(leader.ring.get_statistics()["voters"]) < 3:  # noqa: ASYNC110 the leader adds one at a time
                 await trio.sleep(0.02)
         await trio.sleep_until(started_at + 3.2)  # a node may not change its vote just after its start

@@ -19,7 +19,7 @@ from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import relay_to
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao, product
 
 KEY = "certificates/o/le/example.com"
@@ -92,7 +92,7 @@ async def test_a_server_that_is_killed_and_started_again_loses_no_write(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 await halfway.wait()
             await bao.stop(signal.SIGKILL)
             await bao.start()
@@ -106,7 +106,7 @@ async def test_storage_opens_while_vault_is_down_and_recovers(
 ) -> None:
     await bao.stop(signal.SIGKILL)
     async with open_vault(config, registry) as storage:
-        with trio.fail_after(PATIENCE), pytest.raises(StorageUnavailable, match="is unavailable"):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS), pytest.raises(StorageUnavailable, match="is unavailable"):
             await storage.get(KEY)
         assert "is unavailable" in (await storage.check_health() or "")
         await bao.start()
@@ -119,15 +119,15 @@ async def test_frozen_server_times_out_and_reads_can_be_cancelled(
     config = attrs.evolve(config, retry_max=0)
     async with (
         open_vault(config, registry, io_timeout=BRIEF) as storage,
-        open_vault(config, CollectorRegistry(), io_timeout=10 * PATIENCE) as long_timeout_storage,
+        open_vault(config, CollectorRegistry(), io_timeout=10 * WAIT_TIMEOUT_SECONDS) as long_timeout_storage,
     ):
         await long_timeout_storage.put(KEY, {"n": 1}, expected=0)
         await eventually(partial(reads, storage))
         bao.freeze()
         try:
-            with trio.fail_after(PATIENCE), pytest.raises(StorageUnavailable, match="does not respond"):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS), pytest.raises(StorageUnavailable, match="does not respond"):
                 await storage.get(KEY)
-            with trio.fail_after(PATIENCE), trio.move_on_after(0.05) as scope:
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS), trio.move_on_after(0.05) as scope:
                 await long_timeout_storage.get(KEY)
             assert scope.cancelled_caught
         finally:
@@ -156,14 +156,14 @@ async def test_retry_backoff_is_cancellable_and_respects_the_callers_timeout(
     async with open_vault(slow, registry) as storage:
         await storage.get(KEY)
         await bao.seal()
-        with trio.fail_after(PATIENCE), pytest.raises(StorageUnavailable, match="sealed"):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS), pytest.raises(StorageUnavailable, match="sealed"):
             await storage.get(KEY)
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(storage.put, KEY, {}, expected=0))
             await trio.sleep(0.2)
             nursery.cancel_scope.cancel()
-        assert trio.current_time() - began < PATIENCE
+        assert trio.current_time() - began < WAIT_TIMEOUT_SECONDS
 
 
 async def test_a_write_whose_answer_got_lost_is_recognized_as_done(

@@ -21,14 +21,14 @@ from acme_manager.storage.vault import open_vault
 from acme_manager.util.concurrency import map_concurrently
 from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
 from tests.integration.storage.roles import make_role
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao
 
 DUE = 0.7 * 3600  # seconds after a login for an hour, when its token is to be renewed
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while not condition():  # noqa: ASYNC110  the condition is the server's
             await trio.sleep(0.05)
 
@@ -40,7 +40,7 @@ async def test_token_is_renewed_before_expiry(
         await storage.get(KEY)
         token = token_of(storage)
         forward_clock.jump(DUE)
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while (await look_up_token(bao, token)).get("last_renewal") is None:  # noqa: ASYNC110  the server's doing
                 await trio.sleep(0.05)
         assert await storage.check_health() is None
@@ -52,13 +52,13 @@ async def test_token_near_max_ttl_is_replaced_without_errors(
     bao: OpenBao, registry: CollectorRegistry, forward_clock: MockClock
 ) -> None:
     role = await make_role(bao, "ending", token_max_ttl="1h")
-    async with open_vault(role, registry, io_timeout=PATIENCE) as storage:
+    async with open_vault(role, registry, io_timeout=WAIT_TIMEOUT_SECONDS) as storage:
         await storage.get(KEY)
         first = token_of(storage)
         for number in (2, 3):
             await trio.sleep(1.1)  # from then on, a renewal gives less than a login
             forward_clock.jump(DUE)
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 while count_logins(registry) != number:
                     await storage.get(KEY)
         assert token_of(storage) != first
@@ -117,7 +117,7 @@ async def test_tasks_share_one_login_that_times_out(
                     await storage.get(KEY)
                 failed.append(caught.value)
 
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 async with trio.open_nursery() as nursery:
                     for _ in range(20):
                         nursery.start_soon(read)
@@ -160,7 +160,7 @@ async def test_a_wrapped_secret_id_is_unwrapped_once_and_used_from_then_on(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     path, cache = "auth/approle/role/test/secret-id", VaultCredentialCache()
-    async with httpx.AsyncClient(timeout=PATIENCE) as administrator:
+    async with httpx.AsyncClient(timeout=WAIT_TIMEOUT_SECONDS) as administrator:
         headers = {"X-Vault-Token": bao.root_token, "X-Vault-Wrap-TTL": "60s"}
         made = await administrator.post(f"{bao.url}/v1/{path}", headers=headers)
     wrapped = attrs.evolve(config, secret_id=made.json()["wrap_info"]["token"])

@@ -39,11 +39,11 @@ from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.support.servers.openbao import OpenBao
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, MovableClock, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, Harness, MovableClock, certificate_params, open_harness, token_params
 
 
 @asynccontextmanager
-async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[World]:
+async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Harness]:
     """A node that leads a ring of its own."""
     address = RingAddress(bind=("10.0.0.1", 7946), host="10.0.0.1")
     with MemoryNetwork(random.Random(1)).transport(address.host) as transport:
@@ -55,8 +55,8 @@ async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Worl
                 while not (ring.is_leader() and ring.get_data_format() > 1):  # noqa: ASYNC110
                     await trio.sleep(0.05)
             packing = PackingStorage(storage, ring.get_data_format)
-            async with open_world(packing, cluster=ring, clock=clock) as world:  # type: ignore[arg-type]
-                yield world
+            async with open_harness(packing, cluster=ring, clock=clock) as harness:  # type: ignore[arg-type]
+                yield harness
 
 
 def names(number: int, size: int) -> list[str]:
@@ -95,13 +95,13 @@ async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
     assert sum(map(len, serials)) > 0.95 * MAX_SELECTION_BYTES
     clock = MovableClock()
     async with open_vault(config, CollectorRegistry()) as storage:
-        async with node(storage, clock) as world:
-            issued = await world.certificates.request(ALICE, params)
-            _, bearer = await world.tokens.create_token(token_params(domains=domains))
+        async with node(storage, clock) as harness:
+            issued = await harness.certificates.request(ALICE, params)
+            _, bearer = await harness.tokens.create_token(token_params(domains=domains))
             clock.at += timedelta(minutes=1)
             selection = OperationParams(serials=(issued.certificate.serial, *serials))
-            operation = await world.operations.start_operation(BulkOperationKind.RENEW, selection, "")
-        storage_format = world.base.ring.get_data_format
+            operation = await harness.operations.start_operation(BulkOperationKind.RENEW, selection, "")
+        storage_format = harness.base.ring.get_data_format
         order_records = OrderRecordStore(PackingStorage(storage, storage_format), "certificates", storage_format)
         order = order_of(issued.certificate)
         await order_records.write(order)
@@ -111,7 +111,7 @@ async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
             assert len(json.dumps(stored, ensure_ascii=False).encode()) < 0.9 * MAX_SECRET_BYTES, key
             assert count_json_strings(stored) < 100, key
         await order_records.delete(order)
-        async with node(storage, clock) as world:
-            assert world.certificates.get_metadata(issued.certificate.id).labels == params.labels
-            assert world.tokens.authenticate(bearer).domains == domains
-            assert world.operations.get_operation(operation.id).selector == operation.selector
+        async with node(storage, clock) as harness:
+            assert harness.certificates.get_metadata(issued.certificate.id).labels == params.labels
+            assert harness.tokens.authenticate(bearer).domains == domains
+            assert harness.operations.get_operation(operation.id).selector == operation.selector

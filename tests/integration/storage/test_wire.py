@@ -22,7 +22,7 @@ from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import Reply, fake_vault
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 KEY = "certificates/o/le/*.example.com"
 SECRET_REPLY = Reply(200, {"data": {"data": {"n": 1}, "metadata": {"version": 4}}})
@@ -67,7 +67,7 @@ async def test_a_renewal_that_gives_less_than_a_login_leads_to_a_login(registry:
         fake.lease = 1
         fake.replies.append(Reply(200, {"auth": {"client_token": "s.fake-token-1", "lease_duration": 0}}))
         async with open_vault(fake.config(), registry) as storage:
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 while len(fake.requests_to("/v1/auth/approle/login")) < 2:  # noqa: ASYNC110
                     await trio.sleep(0.02)
             await storage.get(KEY)

@@ -14,7 +14,7 @@ import trio
 from acme_manager.errors import AcmeManagerError
 from tests.integration.issuance.helpers import DnsSolver, issue, make_request, opened
 from tests.support import tls
-from tests.support.program import PATH, PATIENCE, executes, free_port, still_running
+from tests.support.program import PATH, WAIT_TIMEOUT_SECONDS, executes, free_port, still_running
 from tests.support.servers.acme2certifier import acme2certifier
 from tests.support.servers.bind import bind
 from tests.support.servers.challtestsrv import challtestsrv
@@ -27,13 +27,13 @@ EAB_KEY = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 
 
 async def _log_in(url: str, role_id: str, secret_id: str) -> str:
-    async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         answer = await client.post(f"{url}/v1/auth/approle/login", json={"role_id": role_id, "secret_id": secret_id})
     return str(answer.raise_for_status().json()["auth"]["client_token"])
 
 
 async def _ended(pid: int) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while executes(pid):  # noqa: ASYNC110 there is no event to wait for
             await trio.sleep(0.01)
 
@@ -100,7 +100,11 @@ async def test_openbao_lets_our_role_write_and_list_and_nothing_else(tmp_path: P
     async with openbao(tmp_path) as bao:
         token = await _log_in(bao.url, bao.role_id, bao.secret_id)
         async with httpx.AsyncClient(
-            verify=False, trust_env=False, base_url=f"{bao.url}/v1/", headers={"X-Vault-Token": token}, timeout=PATIENCE
+            verify=False,
+            trust_env=False,
+            base_url=f"{bao.url}/v1/",
+            headers={"X-Vault-Token": token},
+            timeout=WAIT_TIMEOUT_SECONDS,
         ) as client:
             put = await client.post("secret/data/certificates/a/b", json={"data": {"x": "1"}})
             listed = await client.request("LIST", "secret/metadata/certificates")
@@ -149,7 +153,7 @@ async def test_openbao_is_emptied_and_reused_unless_its_settings_changed(tmp_pat
 
 async def test_openbao_serves_as_an_acme_ca(tmp_path: Path) -> None:
     async with openbao(tmp_path, pki_acme=True, eab_policy="always-required") as bao:
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             directory = (await client.get(bao.directory)).json()
         assert directory["meta"]["externalAccountRequired"] is True
         assert directory["newOrder"].startswith(bao.url)
@@ -161,7 +165,9 @@ async def test_pebble_answers_over_trusted_tls_and_makes_a_new_root_at_each_star
     async with pebble(
         tmp_path, alternate_roots=1, eab={"kid-1": "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"}
     ) as ca:
-        async with httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(
+            verify=tls.client_context(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
+        ) as client:
             directory = (await client.get(ca.directory)).json()
         assert directory["meta"]["externalAccountRequired"] is True
         root = await ca.root()
@@ -177,7 +183,7 @@ async def test_pebble_answers_over_trusted_tls_and_makes_a_new_root_at_each_star
 async def test_challtestsrv_serves_configured_responses(tmp_path: Path) -> None:
     async with challtestsrv(tmp_path) as server:
         await server.add_http01("token", "content")
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             url = f"http://127.0.0.1:{server.http_port}/.well-known/acme-challenge/token"
             assert (await client.get(url)).text == "content"
         await server.set_txt("_acme-challenge.a.test", "v")

@@ -9,7 +9,7 @@ import attrs
 
 from acme_manager.ring.election.fence import FenceRecord
 from acme_manager.ring.election.messages import FenceWriteOutcome
-from tests.simulation.cluster.harness import Broken, World
+from tests.simulation.cluster.harness import Broken, Harness
 
 FENCE = "fence"
 TIMEOUT = 5.0
@@ -44,8 +44,8 @@ class Storage:
     But the fence record may be read as it was a while ago, and be set back to that by a snapshot.
     """
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, harness: Harness) -> None:
+        self._harness = harness
         self.data: dict[str, tuple[int, Value]] = {}
         self.away_until = 0.0
         self.unreachable: dict[str, float] = {}  # until when, by node
@@ -68,16 +68,16 @@ class Storage:
 
     def restore(self, seconds: float) -> None:
         """Set the fence record back to what it was so long ago."""
-        version, value = self._fence_at(self._world.now - seconds)
+        version, value = self._fence_at(self._harness.now - seconds)
         if isinstance(value, FenceRecord) and value.voters:
-            self._world.note("storage", f"restored: {FENCE} v{version} = {value}")
+            self._harness.note("storage", f"restored: {FENCE} v{version} = {value}")
             self._keep(FENCE, version, value)
             self.restored = True
 
     def _read(self, key: str) -> tuple[int, Value | None]:
-        rng = self._world.rng
+        rng = self._harness.rng
         if key == FENCE and self.stale and rng.random() < self.stale:
-            return self._fence_at(self._world.now - self.behind * rng.random())
+            return self._fence_at(self._harness.now - self.behind * rng.random())
         return self.data.get(key, (0, None))
 
     def _fence_at(self, when: float) -> tuple[int, Value | None]:
@@ -86,10 +86,10 @@ class Storage:
     def _keep(self, key: str, version: int, value: Value) -> None:
         self.data[key] = (version, value)
         if key == FENCE:
-            self.fences.append((self._world.now, (version, value)))
+            self.fences.append((self._harness.now, (version, value)))
 
     def _request(self, node: str, act: Callable[[], Any], answer: Callable[[Any], None], failed: Any) -> None:
-        world, rng = self._world, self._world.rng
+        harness, rng = self._harness, self._harness.rng
         answered = False
 
         def reply(result: Any) -> None:
@@ -103,19 +103,19 @@ class Storage:
                 result = act()
                 if rng.random() >= self.flaky:
                     late = rng.uniform(2, 5) if rng.random() < self.slow_answers else 0.0
-                    world.after(self._delay() + late, reply, result)
+                    harness.after(self._delay() + late, reply, result)
 
         if rng.random() >= self.flaky and self._reaches(node):
-            world.after(self._delay(), arrive)
-        world.after(TIMEOUT, reply, failed)
+            harness.after(self._delay(), arrive)
+        harness.after(TIMEOUT, reply, failed)
 
     def _delay(self) -> float:
-        rng = self._world.rng
+        rng = self._harness.rng
         late = rng.random() < self.flaky / 2
         return 6 * rng.random() if late else 0.001 + rng.expovariate(1 / 0.004)
 
     def _reaches(self, node: str) -> bool:
-        return self._world.now >= max(self.away_until, self.unreachable.get(node, 0.0))
+        return self._harness.now >= max(self.away_until, self.unreachable.get(node, 0.0))
 
     def _land(self, node: str, key: str, value: Value, expected: int) -> FenceWriteOutcome:
         version, current = self.data.get(key, (0, None))
@@ -123,9 +123,9 @@ class Storage:
             return FenceWriteOutcome.STALE
         self._check(key, current, value)
         self._keep(key, version + 1, value)
-        self._world.note(node, f"storage: {key} v{version + 1} = {value}")
+        self._harness.note(node, f"storage: {key} v{version + 1} = {value}")
         if isinstance(value, Record | Journal) and value.order:
-            self.traces.setdefault(value.order, self._world.now)
+            self.traces.setdefault(value.order, self._harness.now)
         return FenceWriteOutcome.OK
 
     def fits(self, version: int, expected: int) -> bool:
@@ -164,8 +164,8 @@ class Order:
 class CertificateAuthority:
     """Takes orders and gives certificates; answers get lost."""
 
-    def __init__(self, world: World, storage: Storage) -> None:
-        self._world, self._storage = world, storage
+    def __init__(self, harness: Harness, storage: Storage) -> None:
+        self._harness, self._storage = harness, storage
         self.orders: list[Order] = []
         self._serials: dict[int, int] = {}
         self.flaky = 0.02
@@ -179,15 +179,15 @@ class CertificateAuthority:
                 self._check(other, term, leading_since)
         order = Order(len(self.orders) + 1, key, op, term, node)
         self.orders.append(order)
-        self._world.note(node, f"CA: {order}")
-        lost = self._world.rng.random() < self.flaky
-        self._world.after(0.02 + 0.1 * self._world.rng.random(), answer, 0 if lost else order.number)
+        self._harness.note(node, f"CA: {order}")
+        lost = self._harness.rng.random() < self.flaky
+        self._harness.after(0.02 + 0.1 * self._harness.rng.random(), answer, 0 if lost else order.number)
 
     def fetch(self, order: int, answer: Callable[[int], None]) -> None:
         """Answers the serial number of the order's certificate, or 0 when there was no answer."""
         serial = self._serials.setdefault(order, len(self._serials) + 1)
-        lost = self._world.rng.random() < self.flaky
-        self._world.after(0.05 + 0.5 * self._world.rng.random(), answer, 0 if lost else serial)
+        lost = self._harness.rng.random() < self.flaky
+        self._harness.after(0.05 + 0.5 * self._harness.rng.random(), answer, 0 if lost else serial)
 
     def _check(self, other: Order, term: int, leading_since: float) -> None:
         if other.term > term and not self._storage.restored:

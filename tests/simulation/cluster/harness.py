@@ -19,7 +19,7 @@ class Broken(AssertionError):
     """An invariant does not hold."""
 
 
-class World:
+class Harness:
     """An event queue and a random generator: the seed determines everything."""
 
     def __init__(self, seed: int, lines: list[str] | None = None) -> None:
@@ -55,7 +55,7 @@ class World:
 class Network:
     """Directed links between names. What is cut or lost is gone; what is not may be late, doubled, or overtaken."""
 
-    world: World
+    harness: Harness
     handlers: dict[str, Handler] = attrs.field(factory=dict)
     cut: set[tuple[str, str]] = attrs.field(factory=set)
     loss: float = 0.01
@@ -66,17 +66,17 @@ class Network:
     others: Network | None = None  # of a cluster whose nodes have the same names
 
     def send(self, source: str, to: str, message: Any) -> None:
-        random = self.world.rng.random
+        random = self.harness.rng.random
         if (source, to) in self.cut or random() < self.loss:
             return
         copies = 2 if random() < self.doubled else 1
         for _ in range(copies):
-            delay = 0.0005 + self.world.rng.expovariate(1 / self.slowness)
+            delay = 0.0005 + self.harness.rng.expovariate(1 / self.slowness)
             if random() < self.stray:
                 delay += 6 * random()
-            self.world.after(delay, self._arrive, source, to, message)
+            self.harness.after(delay, self._arrive, source, to, message)
             if self.others is not None and random() < _MISDIRECTED:
-                self.world.after(delay, self.others.meet, self.origin, source, to, message)
+                self.harness.after(delay, self.others.meet, self.origin, source, to, message)
 
     def meet(self, origin: ClusterOrigin, source: str, to: str, message: Any) -> None:
         """Receive a packet that a node of another cluster sends to the address of one of our nodes."""

@@ -21,7 +21,7 @@ def describe_lease(lease: float, seeds: Sequence[int]) -> str:
             leader = _settle(cluster)
             term = leader.term()
             leader.pause()
-            cluster.world.run(cluster.world.now + seconds)
+            cluster.harness.run(cluster.harness.now + seconds)
             leader.resume()
             lost_terms[seconds] += _settle(cluster).term() != term
         _settle(cluster).crash()
@@ -44,7 +44,7 @@ def restart_voters_of_isolated_leader(*, downgrades: bool) -> None:
         node.crash()
         node.leases = (2.0,)
         node.start()
-        cluster.world.run(cluster.world.now + 16)
+        cluster.harness.run(cluster.harness.now + 16)
     cluster.run_until(lambda: cluster.leader() in followers)
 
 
@@ -57,14 +57,14 @@ def _start_cluster(seed: int, lease: float) -> Cluster:
         node.upgraded_at = 0.0
         node.leases = (lease,)
     cluster.begin()
-    cluster.world.run(8)
+    cluster.harness.run(8)
     return cluster
 
 
 def _settle(cluster: Cluster) -> Node:
     """Run until a random phase of the renewals, and return the leader."""
     cluster.run_until(cluster.leader)
-    cluster.world.run(cluster.world.now + cluster.world.rng.uniform(1, 2))
+    cluster.harness.run(cluster.harness.now + cluster.harness.rng.uniform(1, 2))
     cluster.run_until(cluster.leader)
     leader = cluster.leader()
     assert leader is not None

@@ -20,36 +20,36 @@ class LongFaults(Faults):
     """Episodes, each with its own faults."""
 
     def _plan_next(self) -> None:
-        world = self.cluster.world
-        if world.now + EPISODE <= self._end:
+        harness = self.cluster.harness
+        if harness.now + EPISODE <= self._end:
             self._calm()
             self._separate()
             for node in self.cluster.nodes:
                 self._plan_for(node)
             self._plan_for_storage()
-            world.after(EPISODE, self._plan_next)
+            harness.after(EPISODE, self._plan_next)
 
     def _separate(self) -> None:
         """Mostly one node from all others, rarely the leader; each side may reach storage."""
-        rng, leader = self.cluster.world.rng, self.cluster.leader()
+        rng, leader = self.cluster.harness.rng, self.cluster.leader()
         names = sorted(self._names() - {leader.name if leader else ""})
         lone = {rng.choice(names)} if rng.random() < 0.8 else {*rng.sample(names, 2)}
         links = {(isolated, other) for isolated in lone for other in self._names() - lone}
         self.cluster.network.cut |= links | {(target, source) for source, target in links}
-        self.cluster.world.note("network", f"cut off: {sorted(lone)}")
+        self.cluster.harness.note("network", f"cut off: {sorted(lone)}")
 
     def _plan_for(self, node: Node) -> None:
         """Plan the faults of one node, with arbitrary start times and durations."""
-        world = self.cluster.world
-        rng = world.rng
+        harness = self.cluster.harness
+        rng = harness.rng
         kinds = [self._keep_from_storage, self._keep_from_storage, self._freeze, self._kill, self._leave, None, None]
         happens = rng.choice(kinds)
         if happens is not None:
-            world.after(rng.random() * EPISODE * 0.5, happens, node, EPISODE * rng.random())
+            harness.after(rng.random() * EPISODE * 0.5, happens, node, EPISODE * rng.random())
 
     def _keep_from_storage(self, node: Node, seconds: float) -> None:
-        self.cluster.storage.unreachable[node.name] = self.cluster.world.now + seconds
-        self.cluster.world.note("storage", f"unreachable for {node.name} for {seconds:.0f} s")
+        self.cluster.storage.unreachable[node.name] = self.cluster.harness.now + seconds
+        self.cluster.harness.note("storage", f"unreachable for {node.name} for {seconds:.0f} s")
 
     def _freeze(self, node: Node, seconds: float) -> None:
         if node.core is not None and not node.paused:
@@ -67,18 +67,18 @@ class LongFaults(Faults):
             self._start_later(node, 2 + seconds)
 
     def _plan_for_storage(self) -> None:
-        world, storage = self.cluster.world, self.cluster.storage
-        rng = world.rng
+        harness, storage = self.cluster.harness, self.cluster.storage
+        rng = harness.rng
         if rng.random() < 0.3:
             storage.stale, storage.behind = rng.choice([0.3, 1.0]), rng.choice([1.0, 10.0, 60.0])
         if rng.random() < 0.3:
             storage.flaky = rng.uniform(0.0, 0.2)
         if rng.random() < 0.3:
-            world.after(rng.random() * EPISODE, storage.restore, rng.uniform(_OLD, 3 * _OLD))
+            harness.after(rng.random() * EPISODE, storage.restore, rng.uniform(_OLD, 3 * _OLD))
 
     def leave_few(self) -> list[Node]:
         """A majority is gone for good, and returns only in the end. The others may have crashed, too."""
-        rng, nodes = self.cluster.world.rng, self.cluster.nodes
+        rng, nodes = self.cluster.harness.rng, self.cluster.nodes
         survivors = rng.sample(nodes, rng.randint(1, (len(nodes) - 1) // 2))
         self._calm()
         for node in nodes:

@@ -32,7 +32,7 @@ from acme_manager.ring.shared_map.sync import SyncRequest as Request
 from acme_manager.ring.types import MemberStatus
 from acme_manager.services.orders.issuing import MAX_CONFIRMATION_AGE_SECONDS
 from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Journal, Record, Storage
-from tests.simulation.cluster.harness import Broken, Network, World
+from tests.simulation.cluster.harness import Broken, Harness, Network
 from tests.simulation.cluster.map_replica import Copy
 
 CONFIG = LeaseConfig(forget_after=20.0)
@@ -96,7 +96,7 @@ class Node:
     """A node across all its restarts. It is down while `core` is None; its events queue up while it is `paused`."""
 
     name: str
-    world: World
+    harness: Harness
     network: Network
     storage: Storage
     authority: CertificateAuthority
@@ -139,48 +139,52 @@ class Node:
     @property
     def is_outdated(self) -> bool:
         """Return True if the node's release can't read storage."""
-        return self.has_fixed_lease and self.world.now >= self.upgraded_at
+        return self.has_fixed_lease and self.harness.now >= self.upgraded_at
 
     def local(self) -> float:
-        return self.offset + self.world.now * self.rate
+        return self.offset + self.harness.now * self.rate
 
     def start(self) -> None:
         self.life += 1
         self.left = self.paused = self.stopping = False
         self.copy = Copy(self.storage)
         self.peers, self._works, self._queue, self._led = {}, {}, [], (None, 0)
-        is_older = self.world.rng.random() < self.earlier
+        is_older = self.harness.rng.random() < self.earlier
         if not self.leases:
             self._config = EARLIER if is_older else FIXED_LEASE
         elif is_older:
-            self._config = self.world.rng.choice([EARLIER, FIXED_LEASE])
+            self._config = self.harness.rng.choice([EARLIER, FIXED_LEASE])
         else:
-            self._config = attrs.evolve(CONFIG, leader_lease=self.world.rng.choice(self.leases))
-        self.core = ElectionStateMachine(self._config, self.name, random.Random(self.world.rng.random()), self.local())
+            self._config = attrs.evolve(CONFIG, leader_lease=self.harness.rng.choice(self.leases))
+        self.core = ElectionStateMachine(
+            self._config, self.name, random.Random(self.harness.rng.random()), self.local()
+        )
         self.core.takeover_enabled = True
-        self.world.note(self.name, f"starts with lease {self._config.leader_lease}" + " (fixed)" * self.has_fixed_lease)
+        self.harness.note(
+            self.name, f"starts with lease {self._config.leader_lease}" + " (fixed)" * self.has_fixed_lease
+        )
         self._set_timer()
-        self.world.after(self.world.rng.random() * SYNC_EVERY, self.mine(self._sync))
-        self.world.after(RECONCILE_EVERY, self.mine(self._reconcile_again))
+        self.harness.after(self.harness.rng.random() * SYNC_EVERY, self.mine(self._sync))
+        self.harness.after(RECONCILE_EVERY, self.mine(self._reconcile_again))
 
     def crash(self) -> None:
         self.core = None
         self.life += 1
-        self.world.note(self.name, "crashes")
+        self.harness.note(self.name, "crashes")
 
     def pause(self) -> None:
         self.paused = True
-        self.world.note(self.name, "is paused")
+        self.harness.note(self.name, "is paused")
 
     def resume(self) -> None:
         """Clocks ran on. What piled up comes in an order of its own, timers anywhere among it."""
         if not self.paused:
             return
         self.paused = False
-        self.world.note(self.name, "wakes")
+        self.harness.note(self.name, "wakes")
         queue, self._queue = self._queue, []
-        if self.world.rng.random() < 0.5:
-            self.world.rng.shuffle(queue)
+        if self.harness.rng.random() < 0.5:
+            self.harness.rng.shuffle(queue)
         for call, args in queue:
             self.run(call, *args)
 
@@ -189,12 +193,12 @@ class Node:
         departure.
         """
         assert self.core is not None
-        self.world.note(self.name, "stops")
+        self.harness.note(self.name, "stops")
         self.stopping, led = True, self.term() is not None
         self._perform(self.core.resign(self.local()))
         if led:
-            self.world.after(0.5, self.mine(self._vacate))
-        self.world.after(1.0, self.mine(self.mark_left))
+            self.harness.after(0.5, self.mine(self._vacate))
+        self.harness.after(1.0, self.mine(self.mark_left))
 
     def _vacate(self) -> None:
         assert self.core is not None
@@ -261,7 +265,7 @@ class Node:
         if alarm != self._alarm:
             return
         at, ticks = self._ticks
-        self._ticks = (self.world.now, ticks + 1 if at == self.world.now else 1)
+        self._ticks = (self.harness.now, ticks + 1 if at == self.harness.now else 1)
         if self._ticks[1] > _MAX_TICKS:
             raise Broken(f"{self.name}'s timer does not advance")
         assert self.core is not None
@@ -271,7 +275,7 @@ class Node:
     def see(self, peers: dict[str, ElectionPeer]) -> None:
         """Apply the failure detector's view of the other nodes."""
         assert self.core is not None
-        self.core.leader_lease_enabled = self.world.now >= self.upgraded_at and not self.has_fixed_lease
+        self.core.leader_lease_enabled = self.harness.now >= self.upgraded_at and not self.has_fixed_lease
         if self.is_earlier:  # then every node may vote
             peers = {name: replace(peer, has_cluster_storage=True) for name, peer in peers.items()}
         if peers != self.peers:
@@ -284,21 +288,21 @@ class Node:
                 case SendElectionMessage():
                     self.network.send(self.name, effect.to, self._restrict_to_release(effect.message))
                 case ReadFence() if is_stranger(self.name) or self.is_outdated:
-                    self.world.after(0.01, self.mine(self._fence_read), None)
+                    self.harness.after(0.01, self.mine(self._fence_read), None)
                 case ReadFence():
                     self.storage.get(self.name, FENCE, self.mine(self._fence_read))
                 case WriteFence():
                     self._check_added(effect.fence)
-                    since = effect.fence.since or f"{self.world.now:.3f}"
+                    since = effect.fence.since or f"{self.harness.now:.3f}"
                     stamped = replace(effect, fence=replace(effect.fence, since=since))
                     answer = self.mine(lambda outcome, write=stamped: self._fence_written(write, outcome))
                     self.storage.put(self.name, FENCE, stamped.fence, stamped.expected_version, answer)
                 case BecameLeader():
-                    self.leading_since = self.world.now
-                    self.world.note(self.name, f"LEADS term {effect.term}")
+                    self.leading_since = self.harness.now
+                    self.harness.note(self.name, f"LEADS term {effect.term}")
                     self._begin(FENCE, self._reconcile(effect.term))
                 case LostLeadership():
-                    self.world.note(self.name, f"leads term {effect.term} no more: {effect.reason}")
+                    self.harness.note(self.name, f"leads term {effect.term} no more: {effect.reason}")
                     self._works.clear()
                 case LeaderChanged():
                     self._changed(effect)
@@ -325,9 +329,9 @@ class Node:
             self._timer = due
             self._alarm += 1
             if due < float("inf"):
-                late = 1e-6 + 0.01 * self.world.rng.random() ** 4
-                when = max(self.world.now, (due - self.offset) / self.rate + late)
-                self.world.at(when, self.mine(self._tick), self._alarm)
+                late = 1e-6 + 0.01 * self.harness.rng.random() ** 4
+                when = max(self.harness.now, (due - self.offset) / self.rate + late)
+                self.harness.at(when, self.mine(self._tick), self._alarm)
 
     def _fence_read(self, result: tuple[int, Any] | None) -> None:
         assert self.core is not None
@@ -345,8 +349,8 @@ class Node:
 
     def _sync(self) -> None:
         self.copy.expire(self.local(), self.term())
-        self.network.send(self.name, self.world.rng.choice(self.others), Digest(self.copy.map.compute_root_hash()))
-        self.world.after(SYNC_EVERY * (0.5 + self.world.rng.random()), self.mine(self._sync))
+        self.network.send(self.name, self.harness.rng.choice(self.others), Digest(self.copy.map.compute_root_hash()))
+        self.harness.after(SYNC_EVERY * (0.5 + self.harness.rng.random()), self.mine(self._sync))
 
     def _synced(self, source: str, message: Digest | SyncRequest | SyncReply) -> None:
         match message:
@@ -484,7 +488,7 @@ class Node:
         term = self.term()
         if term is not None and FENCE not in self._works:
             self._begin(FENCE, self._reconcile(term))
-        self.world.after(RECONCILE_EVERY, self.mine(self._reconcile_again))
+        self.harness.after(RECONCILE_EVERY, self.mine(self._reconcile_again))
 
     def status(self) -> MemberStatus:
         """Return the status that other nodes will eventually detect."""

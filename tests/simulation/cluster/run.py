@@ -18,7 +18,7 @@ from acme_manager.ring.shared_map import store
 from acme_manager.ring.types import MemberStatus
 from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Record, Storage
 from tests.simulation.cluster.faults import Faults
-from tests.simulation.cluster.harness import Broken, Network, World
+from tests.simulation.cluster.harness import Broken, Harness, Network
 from tests.simulation.cluster.long_faults import LongFaults
 from tests.simulation.cluster.node import CONFIG, STRANGER, Ask, Node, Operation, is_stranger
 
@@ -58,15 +58,15 @@ class Client:
     pending_operation: Operation | None = None
 
     def go_on(self) -> None:
-        world = self.cluster.world
+        harness = self.cluster.harness
         if self.pending_operation is None:
-            if self.cluster.closing or world.now > self.until:
+            if self.cluster.closing or harness.now > self.until:
                 return
             self.number += 1
-            self.pending_operation = Operation(self.name, self.key, self.number, delete=world.rng.random() < 0.3)
-        node = world.rng.choice(self.cluster.nodes)
+            self.pending_operation = Operation(self.name, self.key, self.number, delete=harness.rng.random() < 0.3)
+        node = harness.rng.choice(self.cluster.nodes)
         self.cluster.network.send(self.name, node.name, Ask(self.pending_operation))
-        world.after(0.7 + world.rng.random(), self._again, self.number)
+        harness.after(0.7 + harness.rng.random(), self._again, self.number)
 
     def _again(self, number: int) -> None:
         if self.pending_operation is not None and self.number == number:
@@ -76,9 +76,9 @@ class Client:
         if done != self.pending_operation:
             return
         self.cluster.check_acknowledged(done)
-        self.cluster.world.note(self.name, f"has its answer: {done}")
+        self.cluster.harness.note(self.name, f"has its answer: {done}")
         self.acknowledged, self.pending_operation = done.number, None
-        self.cluster.world.after(self.cluster.world.rng.expovariate(1 / 1.5), self.go_on)
+        self.cluster.harness.after(self.cluster.harness.rng.expovariate(1 / 1.5), self.go_on)
 
 
 class Cluster:
@@ -97,17 +97,17 @@ class Cluster:
         lines: list[str] | None = None,
     ) -> None:
         self.seed, self.lasting, self.meets = seed, lasting, meets
-        self.world = World(seed, lines) if meets is None else meets.world
-        rng = self.world.rng
-        self.network = Network(self.world)
+        self.harness = Harness(seed, lines) if meets is None else meets.harness
+        rng = self.harness.rng
+        self.network = Network(self.harness)
         if meets is not None:
             self.network.origin, meets.network.origin = (
                 ClusterOrigin("ours", joined=True),
                 ClusterOrigin("theirs", joined=True),
             )
             self.network.others, meets.network.others = meets.network, self.network
-        self.storage = Storage(self.world)
-        self.authority = CertificateAuthority(self.world, self.storage)
+        self.storage = Storage(self.harness)
+        self.authority = CertificateAuthority(self.harness, self.storage)
         rates = rng.choice([(0.95, 1.05), (0.95, 1.0, 1.05, rng.uniform(0.95, 1.05))])
         names = [f"node{number}" for number in range(1, nodes + 1)]
         names += [f"{STRANGER}{number}" for number in range(1, strangers + 1)]
@@ -120,7 +120,7 @@ class Cluster:
         self.nodes = [
             Node(
                 name,
-                self.world,
+                self.harness,
                 self.network,
                 self.storage,
                 self.authority,
@@ -146,12 +146,12 @@ class Cluster:
         self._away, self._terms, self.calm = 0.0, 0, False
 
     def begin(self) -> None:
-        world = self.world
+        harness = self.harness
         for node in self.nodes:
-            world.after(world.rng.random() * 3, node.start)
-            world.after(0.5, self._detect, node)
+            harness.after(harness.rng.random() * 3, node.start)
+            harness.after(0.5, self._detect, node)
         for client in self.clients if not self.lasting else ():
-            world.after(1.0, client.go_on)
+            harness.after(1.0, client.go_on)
 
     def run(self) -> Result:
         for cluster in self._both():
@@ -178,12 +178,12 @@ class Cluster:
 
     def run_until(self, condition: Callable[[], object]) -> float:
         """Run without faults until the condition holds, and return the seconds that have passed. Raises Broken."""
-        started_at = self.world.now
+        started_at = self.harness.now
         while not condition():
-            if self.world.now > started_at + TAKEN_OVER_WITHIN:
+            if self.harness.now > started_at + TAKEN_OVER_WITHIN:
                 raise Broken(f"the awaited state was not reached in {TAKEN_OVER_WITHIN:g} s")
             self._run(0.05)
-        return self.world.now - started_at
+        return self.harness.now - started_at
 
     def _both(self) -> Sequence[Cluster]:
         """This cluster, and the one that it meets, if any: that has no faults of its own."""
@@ -191,12 +191,12 @@ class Cluster:
 
     def _run(self, seconds: float, faults: Faults | None = None) -> None:
         """In small steps, looking between them; also at what happens between two events."""
-        end = self.world.now + seconds
+        end = self.harness.now + seconds
         if faults is not None:
             faults.begin(end)
         step = 1.0 if self.lasting else 0.05
-        while self.world.now < end:
-            self.world.run(min(end, self.world.now + step))
+        while self.harness.now < end:
+            self.harness.run(min(end, self.harness.now + step))
             self._away += step * (self.leader() is None)
 
     def leader(self) -> Node | None:
@@ -205,8 +205,8 @@ class Cluster:
     # --- the failure detector: slow, and a liar
 
     def _detect(self, node: Node) -> None:
-        rng = self.world.rng
-        self.world.after(rng.uniform(0.3, 1.2), self._detect, node)
+        rng = self.harness.rng
+        self.harness.after(rng.uniform(0.3, 1.2), self._detect, node)
         if node.core is not None and not node.paused:
             now = node.local()
             node.see({other.name: self._peer(node, other, now) for other in self.nodes if self._knows(node, other)})
@@ -227,13 +227,13 @@ class Cluster:
         if status is not before or link not in self._detected:
             since = now
         self._detected[link] = (status, since)
-        storage = not is_stranger(other.name) or (None if self.world.rng.random() < 0.1 else False)
+        storage = not is_stranger(other.name) or (None if self.harness.rng.random() < 0.1 else False)
         return ElectionPeer(
             name=other.name, status=status, since=since, joined_at=float(other.life), has_cluster_storage=storage
         )
 
     def _verdict(self, node: Node, other: Node, before: MemberStatus) -> MemberStatus:
-        rng = self.world.rng
+        rng = self.harness.rng
         if other is node:
             return MemberStatus.ALIVE
         if other.left:
@@ -333,7 +333,7 @@ class Cluster:
         fence = self.storage.data[FENCE][1]
         return Result(
             seed=self.seed,
-            steps=self.world.steps,
+            steps=self.harness.steps,
             terms=fence.term if isinstance(fence, FenceRecord) else 0,
             acknowledged=sum(client.acknowledged for client in self.clients),
             orders=len(orders),

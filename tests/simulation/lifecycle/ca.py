@@ -23,7 +23,7 @@ from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderReques
 from tests.fakes.ca import MemoryCa
 from tests.fakes.limits import LetsEncrypt
 from tests.simulation.lifecycle.fleet import DAY, HOUR, LIFETIMES
-from tests.simulation.lifecycle.history import Book, Leaf
+from tests.simulation.lifecycle.history import CertificateHistory, Leaf
 
 _GIVES_UP = 30.0  # seconds that our client tries to reach a CA that is away
 _SLOWNESS = 40  # times, on a slow day: some orders take longer than they may
@@ -45,7 +45,7 @@ class Period:
 class SimulatedCa(MemoryCa):
     """A CA that issues within its rate limits, records everything in `book`, and keeps all orders."""
 
-    def __init__(self, name: str, clock: Clock, book: Book, rng: Random, *, ari: bool) -> None:
+    def __init__(self, name: str, clock: Clock, book: CertificateHistory, rng: Random, *, ari: bool) -> None:
         super().__init__()
         self.name_of_issuer, self.book, self.limits = name, book, LetsEncrypt()
         self.refused_limits: list[str] = []

@@ -110,7 +110,7 @@ class Life:
         return (until - self.first.start) // (start + (end - start) / 2 - self.first.start)
 
 
-class Book:
+class CertificateHistory:
     """The histories of all certificates."""
 
     def __init__(self, fleet: Iterable[Member]) -> None:

@@ -19,7 +19,7 @@ from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, PLAIN
-from tests.unit.services.harness import World, open_world, with_limits, worker_metrics, worker_runs
+from tests.unit.services.harness import Harness, open_harness, with_limits, worker_metrics, worker_runs
 
 # Seconds. By default (-check-renewal-interval), both are half an hour, which would be most of the cost: rounds in which
 # nothing is due. What is due rings a bell.
@@ -32,7 +32,7 @@ class Node:
     """The parts of a node that it needs as the leader."""
 
     seat: Seat
-    world: World
+    harness: Harness
     reign: LeaderTermRunner
     registry: CollectorRegistry
 
@@ -49,7 +49,7 @@ async def open_node(
     """Create a node that is not the leader yet."""
     seat, registry = Seat(name, shared), CollectorRegistry()
     common = CommonConfig(rate_limit_enabled=True, rate_limit_max_requests=20)
-    async with open_world(
+    async with open_harness(
         storage,
         cluster=seat,
         clock=clock,
@@ -58,38 +58,38 @@ async def open_node(
         fallback={ARI: cas[ARI]},
         lead=False,
         load=False,
-    ) as world:
-        settings, state = world.base.context.settings, world.state
+    ) as harness:
+        settings, state = harness.base.context.settings, harness.state
         for issuer in cas:
             with_limits(settings, "letsencrypt", issuer)
         renewals = RenewalScheduler(
             state=state,
             plans=RenewalPlanner(state, settings, clock),
-            ari=AriPoller(state, world.issuing.store, world.base.issuers, clock, lambda _issuer: None),
+            ari=AriPoller(state, harness.issuing.store, harness.base.issuers, clock, lambda _issuer: None),
             is_awaiting_crl=lambda _key: False,
-            certificates=world.certificates,
-            budgets=world.budgets,
+            certificates=harness.certificates,
+            budgets=harness.budgets,
             settings=settings,
             clock=clock,
             metrics=RenewalMetrics(registry),
             interval=_INTERVAL,
         )
-        snapshot, leading = world.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
+        snapshot, leading = harness.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
         renew = leading.make_periodic_loop(_INTERVAL, "renewal", renewals.run_once, renewals.wakeup)
         reign = LeaderTermRunner(
             cluster=seat,
             state=state,
-            jobs=world.jobs,
-            reconciler=world.reconciler,
+            jobs=harness.jobs,
+            reconciler=harness.reconciler,
             worker_runs=worker_runs(),
             on_reconciled=lambda _term: None,
             reconcile_interval=_RECONCILE_INTERVAL_SECONDS,
             background_loops=(
                 wrap_loop_in_context(renewals.leadership_term, renew),
-                world.issuing.attempts.publish_slow_steps_forever,
+                harness.issuing.attempts.publish_slow_steps_forever,
                 snapshot.dirty_log.flush_continuously,
                 leading.make_periodic_loop(_INTERVAL, "storage picture", snapshot.update_if_worthwhile),
             ),
         )
-        with world.services.catalogue.certificates.watch_state():
-            yield Node(seat=seat, world=world, reign=reign, registry=registry)
+        with harness.services.catalogue.certificates.watch_state():
+            yield Node(seat=seat, harness=harness, reign=reign, registry=registry)

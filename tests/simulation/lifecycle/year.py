@@ -31,9 +31,9 @@ from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import Period, SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, DAY, HOUR, PLAIN, Member, make_fleet
-from tests.simulation.lifecycle.history import Book, Life
+from tests.simulation.lifecycle.history import CertificateHistory, Life
 from tests.simulation.lifecycle.node import Node, open_node
-from tests.unit.services.harness import ALICE, World
+from tests.unit.services.harness import ALICE, Harness
 from tests.unit.services.renewal.harness import MovingClock
 
 _WEEK = 7 * DAY
@@ -59,7 +59,7 @@ class Outcome:
     """The results of a simulation."""
 
     plan: Plan
-    book: Book
+    book: CertificateHistory
     cas: dict[str, SimulatedCa]
     end: datetime
     handovers: int = 0
@@ -123,7 +123,7 @@ class _Year:
             share_of_short_lived=plan.share_of_short_lived,
             crowd=plan.crowd,
         )
-        self._book = Book(self._fleet)
+        self._book = CertificateHistory(self._fleet)
         self._leader: Node | None = None
         self._shared = SingleNode()
 
@@ -188,7 +188,7 @@ class _Year:
                     await attempted.wait()
                 await trio.sleep(self._rng.uniform(0, 12))
                 self._outcome.kills += 1
-                self._outcome.killed_orders += len(node.world.jobs.running_keys())
+                self._outcome.killed_orders += len(node.harness.jobs.running_keys())
             self._outcome.handovers += 1
             node.seat.leading, self._leader = False, None
             nursery.cancel_scope.cancel()
@@ -199,7 +199,7 @@ class _Year:
             await trio.sleep(2 * DAY.total_seconds())
             if self._leader is None:
                 continue
-            services, at = self._leader.world.services, self._clock.now()
+            services, at = self._leader.harness.services, self._clock.now()
             try:
                 collector = services.alerts.collector
                 forecast = await build_forecast(collector, await collector.report_health(Reader()))
@@ -216,7 +216,7 @@ class _Year:
         while True:
             try:
                 if self._leader is not None:
-                    await self._leader.world.certificates.request(ALICE, member.params)
+                    await self._leader.harness.certificates.request(ALICE, member.params)
                     return
                 pause = 2.0
             except CertificateExists:
@@ -242,40 +242,40 @@ class _Year:
     async def _calm_down(self) -> None:
         """Wait until no work is in progress."""
         with trio.fail_after(2 * DAY.total_seconds()):
-            while self._leader is None or self._leader.world.jobs.running_keys():  # noqa: ASYNC110 two conditions, of others
+            while self._leader is None or self._leader.harness.jobs.running_keys():  # noqa: ASYNC110 two conditions, of others
                 await trio.sleep(5)
 
     async def _take_stock(self) -> None:
         """Compare what the CAs have issued with storage and the map."""
         assert self._leader is not None
-        world, lost = self._leader.world, self._outcome.lost
+        harness, lost = self._leader.harness, self._outcome.lost
         for life in self._book.lives.values():
             id = CertificateId(ALICE.username, life.member.params.issuer, life.member.params.domain)
-            stored, version = await world.issuing.store.read_version(id)
+            stored, version = await harness.issuing.store.read_version(id)
             if life.leaf is None:
                 lost += [f"{id}: never issued"] * (not life.member.for_good)
             elif stored is None or self._book.leaf(hash_pem_text(stored.cert)) is not life.leaf:
                 lost.append(f"{id}: the newest certificate is not the one in storage")
             elif version != life.issued:
                 lost.append(f"{id}: {life.issued} issued, {version} stored")
-            elif world.state.certificates.get(id.key) != stored.certificate:
+            elif harness.state.certificates.get(id.key) != stored.certificate:
                 lost.append(f"{id}: the map does not say what storage does")
         lost += [
             f"{order_record.certificate.id}: an order is left"
-            for order_record in await world.issuing.open_orders.order_records.read_all()
+            for order_record in await harness.issuing.open_orders.order_records.read_all()
         ]
         lost += [f"{key}: a challenge is left" for key, _ in self._shared.items("challenge/")]
-        lost += [mismatch async for mismatch in self._find_snapshot_errors(world)]
+        lost += [mismatch async for mismatch in self._find_snapshot_errors(harness)]
         self._outcome.failed_rounds = self._leader.failed_rounds
 
-    async def _find_snapshot_errors(self, world: World) -> AsyncIterator[str]:
+    async def _find_snapshot_errors(self, harness: Harness) -> AsyncIterator[str]:
         """Yield what a first node would miss after all others were stopped."""
-        if (snapshot := await world.reconciler.snapshot.read()) is None:
+        if (snapshot := await harness.reconciler.snapshot.read()) is None:
             yield "there is no picture of the certificates"
             return
         unread = {path.removeprefix("certificates/") for path in snapshot.unread_paths}
-        for key in snapshot.entries.keys() | set(world.state.certificates.keys()) - unread:
-            if snapshot.entries.get(key) != world.state.certificates.entries.get_raw(key):
+        for key in snapshot.entries.keys() | set(harness.state.certificates.keys()) - unread:
+            if snapshot.entries.get(key) != harness.state.certificates.entries.get_raw(key):
                 yield f"{key}: changed since the picture was made, and not noted"
 
 

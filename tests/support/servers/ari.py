@@ -16,7 +16,7 @@ import httpx
 
 from tests.support import tls
 from tests.support.faults import Reply, Request, faulty_server
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 _PATH = "/renewal-info/"
 _DAY = timedelta(days=1)
@@ -39,7 +39,7 @@ class Windows:
 async def ari_front(directory: str) -> AsyncIterator[Windows]:
     """Start a front end for a CA whose TLS certificate comes from the test CA."""
     windows = Windows()
-    async with httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
 
         async def answer(request: Request) -> Reply:
             headers = ((b"Content-Type", b"application/json"),)

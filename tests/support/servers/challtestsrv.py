@@ -11,7 +11,15 @@ import dns.asyncquery
 import dns.message
 import httpx
 
-from tests.support.program import LOOPBACK, PATIENCE, Address, Program, new_folder, on_free_ports, steady_port
+from tests.support.program import (
+    LOOPBACK,
+    WAIT_TIMEOUT_SECONDS,
+    Address,
+    Program,
+    new_folder,
+    on_free_ports,
+    steady_port,
+)
 from tests.support.servers.dns_server import txt_values
 
 
@@ -45,7 +53,7 @@ class Challtestsrv:
         await self._post("set-cname", host=_dotted(host), target=_dotted(target))
 
     async def _post(self, path: str, **body: str) -> None:
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             (await client.post(f"{self.management}/{path}", json=body)).raise_for_status()
 
 

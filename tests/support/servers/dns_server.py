@@ -17,7 +17,7 @@ import dns.tsig
 import dns.tsigkeyring
 import dns.update
 
-from tests.support.program import PATIENCE, Address, Program
+from tests.support.program import WAIT_TIMEOUT_SECONDS, Address, Program
 
 
 @attrs.frozen(kw_only=True)
@@ -90,7 +90,7 @@ class DnsServer:
         return dns.update.UpdateMessage(zone, keyring=keyring, keyalgorithm=self.key.algorithm)
 
     async def _send(self, update: dns.update.UpdateMessage) -> None:
-        answer = await dns.asyncquery.tcp(update, self.address, port=self.port, timeout=PATIENCE)
+        answer = await dns.asyncquery.tcp(update, self.address, port=self.port, timeout=WAIT_TIMEOUT_SECONDS)
         if answer.rcode() != dns.rcode.NOERROR:
             raise AssertionError(f"{self.program.name} refused the update: {dns.rcode.to_text(answer.rcode())}")
 
@@ -98,7 +98,7 @@ class DnsServer:
 async def ask(name: str, rdtype: str, at: Address) -> dns.message.Message:
     """Query a name server. Raises dns.exception.DNSException or OSError if it does not respond."""
     question = dns.message.make_query(name, rdtype)
-    return await dns.asyncquery.tcp(question, at[0], port=at[1], timeout=PATIENCE)
+    return await dns.asyncquery.tcp(question, at[0], port=at[1], timeout=WAIT_TIMEOUT_SECONDS)
 
 
 async def txt_values(name: str, at: Address) -> set[str]:

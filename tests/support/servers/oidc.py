@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 import attrs
 import httpx
 
-from tests.support.program import LOOPBACK, PATIENCE, Program, free_port, get, new_folder, on_free_ports
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program, free_port, get, new_folder, on_free_ports
 
 _SERVER = Path(__file__).with_name("oidc_server.py")
 USERS: Mapping[str, tuple[str, ...]] = {
@@ -33,7 +33,7 @@ class Provider:
 
     async def log_in(self, url: str, user: str) -> dict[str, str]:
         """Log in at the authorization URL as a browser would, and return the query of the redirect."""
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             answer = await client.post(url, data={"sub": user})
         assert answer.status_code == httpx.codes.FOUND, answer.text
         return {name: values[0] for name, values in parse_qs(urlsplit(answer.headers["location"]).query).items()}

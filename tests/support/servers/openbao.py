@@ -22,7 +22,7 @@ import httpx
 
 from acme_manager.storage.embedded.program import find_openbao_binary
 from tests.support.network_location import trusting
-from tests.support.program import LOOPBACK, PATIENCE, Address, Program, free_port, new_folder
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Address, Program, free_port, new_folder
 from tests.support.server_pool import lent
 
 ENGINE = "secret"
@@ -274,7 +274,7 @@ def _config(folder: Path, url: str) -> Path:
 async def call(url: str, method: str, path: str, body: object = None, token: str = "") -> dict[str, Any]:
     """Call `/v1/{path}` of a server; an empty answer gives `{}`. Raises httpx.HTTPStatusError."""
     headers = {"X-Vault-Token": token} if token else {}
-    async with httpx.AsyncClient(verify=trusting(), trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(verify=trusting(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         answer = await client.request(method, f"{url}/v1/{path}", json=body, headers=headers)
     answer.raise_for_status()
     return dict(answer.json()) if answer.content else {}

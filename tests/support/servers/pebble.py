@@ -16,7 +16,7 @@ import attrs
 import httpx
 
 from tests.support import tls
-from tests.support.program import LOOPBACK, PATIENCE, Address, Program, free_ports, new_folder
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Address, Program, free_ports, new_folder
 from tests.support.server_pool import lent
 
 
@@ -144,5 +144,5 @@ async def _works(ca: Pebble) -> bool:
 
 
 async def _get(url: str) -> httpx.Response:
-    async with httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=PATIENCE) as client:
+    async with httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         return (await client.get(url)).raise_for_status()

@@ -17,7 +17,15 @@ import dns.message
 import httpx
 
 from tests.support.network_location import here
-from tests.support.program import PATIENCE, Address, Program, find_program, free_ports, new_folder, on_free_ports
+from tests.support.program import (
+    WAIT_TIMEOUT_SECONDS,
+    Address,
+    Program,
+    find_program,
+    free_ports,
+    new_folder,
+    on_free_ports,
+)
 from tests.support.servers.dns_server import txt_values
 
 _SCHEMA = Path("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")
@@ -55,7 +63,7 @@ class PowerDns:
 
     async def call(self, method: str, path: str, body: object = None) -> httpx.Response:
         """Send one API request."""
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             url = f"{self.url}/api/v1/servers/localhost{path}"
             answer = await client.request(method, url, json=body, headers={"X-API-Key": self.key})
         return answer.raise_for_status()

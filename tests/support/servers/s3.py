@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 import httpx
 
-from tests.support.program import LOOPBACK, PATIENCE, Program, free_port, new_folder, on_free_ports
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program, free_port, new_folder, on_free_ports
 
 _SERVER = Path(__file__).with_name("s3_server.py")
 BUCKET = "answers"
@@ -26,7 +26,7 @@ class S3Server:
 
     async def get(self, key: str) -> str | None:
         """Return the content of an object in the bucket."""
-        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             answer = await client.get(f"{self.url}/{BUCKET}/{key}")
         return None if answer.status_code == httpx.codes.NOT_FOUND else answer.raise_for_status().text
 

@@ -11,7 +11,15 @@ from pathlib import Path
 import attrs
 import trio
 
-from tests.support.program import LOOPBACK, PATIENCE, Address, Program, free_ports, new_folder, on_free_ports
+from tests.support.program import (
+    LOOPBACK,
+    WAIT_TIMEOUT_SECONDS,
+    Address,
+    Program,
+    free_ports,
+    new_folder,
+    on_free_ports,
+)
 
 _POLL_INTERVAL_SECONDS = 0.05
 
@@ -40,7 +48,7 @@ class Serf:
 
     async def shows(self, name: str, status: str | None) -> None:
         """Wait until a member has the given status, or is unlisted if the status is None. Raises trio.TooSlowError."""
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while (await self.members()).get(name) != status:  # noqa: ASYNC110 another program's status
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
 

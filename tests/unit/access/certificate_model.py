@@ -91,7 +91,7 @@ class CertificateModel:
             steps = [self.create] * 2 + [self.restore_deleted] * any(old.id[0] == id[0] for old in self.deleted)
         step = self.rng.choice(steps)
         print(" ", step.__name__, subject)  # noqa: T201 shown after a failure
-        revocations = self.site.api.world.ca.revoked
+        revocations = self.site.api.harness.ca.revoked
         count = len(revocations)
         expected_serials = await step(subject) or ()
         revoked_serials = {parse_leaf_certificate(pem).serial for pem, _ in revocations[count:]}
@@ -170,7 +170,7 @@ class CertificateModel:
     async def enroll_host(self, certificate):
         api = self.site.api
         code, _ = await api.services.access.host_enrollment.create_enrollment_code(
-            api.world.state.certificates.get(certificate.key), InstallCommandCreator(actor="API key")
+            api.harness.state.certificates.get(certificate.key), InstallCommandCreator(actor="API key")
         )
         body = {"code": code.text, "host": f"host{len(self.bindings)}"}
         response = await api.client.post("/api/v1/invitation/host", json=body)

@@ -110,7 +110,7 @@ class Site:
     async def connect(self, acme_site):
         """Continue on a node that has just started."""
         self.acme_site = acme_site
-        self.api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)
+        self.api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)
         settings = self.api.services.settings
         issuers = {**settings.issuers, ISSUER: attrs.evolve(settings.issuers[ISSUER], restricted=True)}
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers))

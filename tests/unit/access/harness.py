@@ -129,12 +129,12 @@ class Scene:
     _sessions: dict[Principal, tuple[str, str]] = attrs.field(factory=dict)
 
     @property
-    def world(self):
-        return self.acme_test_server.world
+    def harness(self):
+        return self.acme_test_server.harness
 
     @property
     def services(self):
-        return self.acme_test_server.world.services
+        return self.acme_test_server.harness.services
 
     @property
     def plain_token(self) -> Token:
@@ -149,10 +149,10 @@ class Scene:
 
     def snapshot(self) -> dict[str, object]:
         """Return all shared and stored records, except the logs and the cache of the CAs' directories."""
-        shared = {key: value for key, value in self.world.cluster._entries.items() if _is_in_snapshot(key)}
+        shared = {key: value for key, value in self.harness.cluster._entries.items() if _is_in_snapshot(key)}
         stored = {
             key: [(version.info, version.value) for version in versions]
-            for key, versions in self.world.storage._histories.items()
+            for key, versions in self.harness.storage._histories.items()
             if _is_in_snapshot(key)
         }
         return shared | stored
@@ -243,7 +243,7 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
         lookup=MemoryLookup({}),
         flags=Flags(cleanup=True, agent_packages=str(packages_folder)),
     ) as acme_server:
-        services, scene = acme_server.world.services, Scene(acme_test_server=acme_server)
+        services, scene = acme_server.harness.services, Scene(acme_test_server=acme_server)
         with (
             services.activity.changes.subscribed(),
             services.activity.reports.subscribed(),
@@ -256,7 +256,7 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
             await _populate(scene)
             if given is not None:
                 await given(scene)
-            await scene.world.base.collections.flush()  # or the first request would store the changes of the set-up
+            await scene.harness.base.collections.flush()  # or the first request would store the changes of the set-up
             yield scene
 
 
@@ -372,10 +372,12 @@ async def given_running_order(scene: Scene) -> None:
             is_validating.set()
             await trio.sleep_forever()
 
-    scene.world.ca._before = hang_in_validation
-    await scene.world.certificates.begin_update(scene.plain_token, certificate_params(domain=DOMAIN, key_type="ec384"))
+    scene.harness.ca._before = hang_in_validation
+    await scene.harness.certificates.begin_update(
+        scene.plain_token, certificate_params(domain=DOMAIN, key_type="ec384")
+    )
     await is_validating.wait()
-    attempts = scene.world.issuing.attempts
+    attempts = scene.harness.issuing.attempts
     for key, attempt in attempts._active.items():  # now, so that no delayed publication changes the scene
         attempts._publish_attempt(key, attempt)
 
@@ -384,7 +386,7 @@ async def given_failed_request(scene: Scene) -> None:
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")
 
-    ca, working = scene.world.ca, scene.world.ca._before
+    ca, working = scene.harness.ca, scene.harness.ca._before
     ca._before = refuse
     with suppress(IssuanceFailed):
         await scene.services.certificates.actions.request(
@@ -404,14 +406,14 @@ async def given_silence(scene: Scene) -> None:
 
 
 async def given_failing_renewal(scene: Scene) -> None:
-    certificate = scene.world.state.certificates.get(f"shop/test/{DOMAIN}")
+    certificate = scene.harness.state.certificates.get(f"shop/test/{DOMAIN}")
     failure = RenewalState(leaf=certificate.fingerprint, failures=1, error="the CA refuses")
-    scene.world.state.publish_renewal_state(certificate.key, failure)
+    scene.harness.state.publish_renewal_state(certificate.key, failure)
 
 
 async def given_no_host(scene: Scene) -> None:
     """No host reports the certificate, so it can be transferred."""
-    scene.world.cluster.remove(next(key for key, _ in scene.world.cluster.items("") if key.endswith(f"/{HOST}")))
+    scene.harness.cluster.remove(next(key for key, _ in scene.harness.cluster.items("") if key.endswith(f"/{HOST}")))
 
 
 async def given_departed_host(scene: Scene) -> None:
@@ -432,7 +434,7 @@ async def given_lock_out_form(scene: Scene) -> None:
 
 
 async def given_private_ca(scene: Scene) -> None:
-    vars(scene.services)["private_cas"] = RecordingPrivateCas(scene.world.cluster)
+    vars(scene.services)["private_cas"] = RecordingPrivateCas(scene.harness.cluster)
 
 
 async def given_crl(scene: Scene) -> None:
@@ -441,7 +443,7 @@ async def given_crl(scene: Scene) -> None:
     async def trust():
         return TrustBundle(roots="", revoked=crl)
 
-    scene.world.ca.fetch_trust_bundle = trust
+    scene.harness.ca.fetch_trust_bundle = trust
     scene.values["key_id"] = parse_crl_bundle(crl)[0].signer.key_id
 
 

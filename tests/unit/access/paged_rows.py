@@ -40,14 +40,14 @@ async def remove_team(scene: Scene, name: str) -> None:
 
 
 async def add_token(scene: Scene, name: str) -> str:
-    scene.world.state.tokens.put(
+    scene.harness.state.tokens.put(
         name, Token(id=name, token_hash=hash_secret(name), username="shop", scope=(Scope.READ,))
     )
     return name
 
 
 async def remove_token(scene: Scene, token_id: str) -> None:
-    scene.world.state.tokens.remove(token_id)
+    scene.harness.state.tokens.remove(token_id)
 
 
 async def add_restored_token(scene: Scene, name: str) -> str:
@@ -58,18 +58,18 @@ async def add_restored_token(scene: Scene, name: str) -> str:
 
 async def add_certificate(scene: Scene, name: str) -> str:
     age = 1 + int(name[-1]) % 3  # many rows share an expiry time
-    scene.world.state.publish_certificate(certificate(f"{name}.shop.example", "shop", issuer="test", age=age))
+    scene.harness.state.publish_certificate(certificate(f"{name}.shop.example", "shop", issuer="test", age=age))
     return name
 
 
 async def add_expired_certificate(scene: Scene, name: str) -> str:
     age = 91 + int(name[-1]) % 3
-    scene.world.state.publish_certificate(certificate(f"{name}.shop.example", "shop", issuer="test", age=age))
+    scene.harness.state.publish_certificate(certificate(f"{name}.shop.example", "shop", issuer="test", age=age))
     return name
 
 
 async def remove_certificate(scene: Scene, name: str) -> None:
-    scene.world.state.certificates.remove(f"shop/test/{name}.shop.example")
+    scene.harness.state.certificates.remove(f"shop/test/{name}.shop.example")
 
 
 async def add_order(scene: Scene, name: str) -> str:
@@ -97,14 +97,14 @@ async def add_host(scene: Scene, name: str) -> str:
 
 
 async def remove_host(scene: Scene, name: str) -> None:
-    scene.world.cluster.remove(f"report/shop/{name}")
+    scene.harness.cluster.remove(f"report/shop/{name}")
 
 
 async def add_installed_certificate(scene: Scene, name: str) -> str:
     await add_certificate(scene, name)
     installed = tuple(
         InstalledCertificate(issuer="test", domain=record.domain, fingerprint=record.fingerprint)
-        for record in scene.world.state.certificates.records()
+        for record in scene.harness.state.certificates.records()
     )
     report = AgentHostReport(host=HOST, certificates=installed)
     scene.services.activity.reports.accept_report("shop", report, sender=scene.values["host_token"])

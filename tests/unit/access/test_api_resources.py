@@ -32,11 +32,11 @@ async def failing_ca(scene):
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")
 
-    working = scene.world.ca._before
-    scene.world.ca._before = refuse
+    working = scene.harness.ca._before
+    scene.harness.ca._before = refuse
     with suppress(IssuanceFailed):
         yield
-    scene.world.ca._before = working
+    scene.harness.ca._before = working
     await trio.testing.wait_all_tasks_blocked()
 
 
@@ -55,7 +55,7 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         renewed = await admin.json("POST", "/certificate/renew?owner=blog", body)
         assert renewed["serial"] != created["serial"]
         await admin.send("POST", "/certificate/revoke-earlier?owner=blog", body, 204)
-        assert scene.world.state.serials.look_up(created["serial"]).revoked_until
+        assert scene.harness.state.serials.look_up(created["serial"]).revoked_until
         assert (await admin.get(path))["serial"] == renewed["serial"]
         assert "PRIVATE KEY" in (await Caller(scene, Principal.OTHER_TOKEN).get(path))["private_key"]
         await Caller(scene, Principal.PLAIN_TOKEN).send("DELETE", path, status=403)
@@ -67,7 +67,7 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         await admin.send("DELETE", path, status=204)
         await admin.send("POST", "/certificate/restore?owner=blog", body)
         await admin.send("DELETE", f"{path}&revoke=true", status=204)
-        assert scene.world.state.serials.look_up(renewed["serial"]).revoked_until
+        assert scene.harness.state.serials.look_up(renewed["serial"]).revoked_until
         await admin.get(path, 404)
         (entry,) = (await admin.get("/audit?action=certificate.renew"))["entries"]
         assert (entry["actor"], entry["owner"], entry["object"]) == ("API key", "blog", "blog/test/www.blog.example")

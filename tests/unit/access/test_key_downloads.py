@@ -38,7 +38,7 @@ async def open_site():
             admin_key_downloads=True,
             api_keys=(ApiKey(hash=hash_secret(BEN["X-API-Key"]), purpose="Ben"),),
         )
-        yield api, await api.world.certificates.request(ALICE, certificate_params())
+        yield api, await api.harness.certificates.request(ALICE, certificate_params())
 
 
 async def try_every_download(api, owner, certificate):
@@ -67,7 +67,7 @@ async def test_menu_offers_the_key_or_names_the_setting():
 async def test_download_has_one_audit_entry_and_is_listed_for_offboarding():
     async with open_site() as (api, stored):
         configure_common(api.services, audit_key_reads=False)
-        await api.world.certificates.request(ALICE, certificate_params(domain="other.example"))
+        await api.harness.certificates.request(ALICE, certificate_params(domain="other.example"))
         response = await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         assert await response.get_data(as_text=True) == stored.private_key
         (entry,) = await entries(api, "?action=key.download")
@@ -94,7 +94,7 @@ async def test_review_tells_a_deleted_certificate_from_its_successor(has_csr):
         key = stored.certificate.key
         await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         await administer(api, "DELETE", "/certificate/test/example.com?owner=alice")
-        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com") if has_csr else ""))
+        await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com") if has_csr else ""))
         assert await list_keys_of_ben(api) == ([], [key])
         if not has_csr:  # a certificate with a CSR can't be renamed
             await administer(api, "POST", "/certificate/rename", {"id": key, "new_id": "alice/successor"})
@@ -108,7 +108,7 @@ async def test_review_lists_each_deleted_certificate_of_one_id():
         for _ in range(2):
             await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
             await administer(api, "DELETE", "/certificate/test/example.com?owner=alice")
-            await api.world.certificates.request(ALICE, certificate_params())
+            await api.harness.certificates.request(ALICE, certificate_params())
         assert await list_keys_of_ben(api) == ([], [stored.certificate.key] * 2)
 
 
@@ -124,7 +124,7 @@ async def test_review_follows_a_download_through_new_versions_and_ids(next_key):
         assert await list_keys_of_ben(api) == ([key], [])
         await administer(api, "PUT", "/team/news")
         await administer(api, "POST", "/operations/transfer", {"names": ["example.com"], "to": "news"})
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         assert await list_keys_of_ben(api) == (["news/test/example.com"], [])
         await administer(api, "DELETE", "/certificate/test/example.com?owner=news")
         assert await list_keys_of_ben(api) == ([], ["news/test/example.com"])
@@ -165,7 +165,7 @@ async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_
     async with open_site() as (api, stored):
         with monkeypatch.context() as patch:
             if is_old_format:
-                patch.setattr(api.world.cluster, "get_data_format", lambda: formats.AUDIT_KEY_HASHES - 1)
+                patch.setattr(api.harness.cluster, "get_data_format", lambda: formats.AUDIT_KEY_HASHES - 1)
             await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         edit = CERTIFICATE | {"san": "www.example.com", "revoke": True}
         await administer(api, "PUT", "/certificate?owner=alice", edit)
@@ -205,7 +205,7 @@ async def test_key_that_a_token_has_obtained_stays_listed_after_the_token_is_nar
 
 async def test_refused_rename_names_the_own_certificate():
     async with open_site() as (api, _):
-        await api.world.certificates.request(
+        await api.harness.certificates.request(
             SERVER_CALLER, certificate_params(name="api.tls", csr=csr_for("example.com"))
         )
         rename = {"id": f"{SERVER_OWNER}/api.tls", "new_id": f"{SERVER_OWNER}/other"}
@@ -247,7 +247,7 @@ async def test_permission_that_ends_during_a_download_yields_no_key(monkeypatch,
 async def test_own_key_stays_on_the_server():
     own = {"name": "acme.example.com"}
     async with open_site() as (api, _):
-        await api.world.certificates.request(SERVER_CALLER, certificate_params(domain=own["name"], **own))
+        await api.harness.certificates.request(SERVER_CALLER, certificate_params(domain=own["name"], **own))
         assert await try_every_download(api, SERVER_OWNER, own) == {403}
         # With another domain, the certificate would no longer count as the server's, and could be transferred.
         edit = own | {"issuer": "test", "domain": "other.example", "reuse_key": True}

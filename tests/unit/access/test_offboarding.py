@@ -186,15 +186,15 @@ async def test_member_cannot_approve_the_order_of_her_own_acme_account():
 async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(monkeypatch, knows_all_teams):
     async with open_site() as site:
         if not knows_all_teams:
-            site.api.world.cluster.remove("collection/teams")
+            site.api.harness.cluster.remove("collection/teams")
         services = site.api.services
         sessions = services.access.sessions
         with services.access.restore_reviews.watch_reviews(sessions.request_key_reload):
             async with run_in_background(sessions.run_key_refresh_loop):
                 await trio.testing.wait_all_tasks_blocked()
                 await site.storage.put(keys.TEAM.build_path("certificates", "deleted"), {"contact": "x"}, expected=0)
-                monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
-                await site.api.world.reconciler.resync()
+                monkeypatch.setattr(site.api.harness.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+                await site.api.harness.reconciler.resync()
                 await trio.testing.wait_all_tasks_blocked()
         assert (await site.browsers["ann"].get("certificates")).goes_to.startswith("login")
         review = await site.administer("GET", "/restore-review")
@@ -208,10 +208,10 @@ async def test_snapshot_brings_a_removed_host_back_and_the_review_shows_the_next
         services = site.api.services
         token = site.tokens[0]
         await services.activity.fetches.flush()
-        site.api.world.cluster.remove(f"report/{TEAM}/db1")  # storage still has the host, as after a snapshot restore
-        monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        site.api.harness.cluster.remove(f"report/{TEAM}/db1")  # storage still has the host, as after a snapshot restore
+        monkeypatch.setattr(site.api.harness.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         with services.access.restore_reviews.watch_reviews(lambda: None):
-            await site.api.world.reconciler.resync()
+            await site.api.harness.reconciler.resync()
             await services.access.restore_reviews.record_rollback([token.id], [])
         monkeypatch.setattr(type(services.clock), "now", lambda _: NOW + timedelta(minutes=1))
         assert await can_download(site, token.bearer)
@@ -227,8 +227,8 @@ async def test_deactivated_account_stays_deactivated_in_storage_after_a_snapshot
         before = await site.storage.get(path)
         await offboard(site, in_use="end")
         await site.storage.put(path, before.value, expected=(await site.storage.get(path)).version)
-        monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
-        await site.api.world.reconciler.resync()
+        monkeypatch.setattr(site.api.harness.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        await site.api.harness.reconciler.resync()
         assert (await site.storage.get(path)).value["status"] == "deactivated"
 
 
@@ -268,7 +268,7 @@ async def test_mistakes_change_nothing(monkeypatch):
         assert (await offboard(site, in_use="end", preview=True))[0] == 400
         assert (await offboard(site, in_use="end", hand_over=["unknown"]))[0] == 400
         assert (await offboard(site, in_use="end", hand_over=[account_id]))[0] == 400
-        monkeypatch.setattr(site.api.world.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
+        monkeypatch.setattr(site.api.harness.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
         assert (await offboard(site, in_use="end"))[0] == 409
         assert await site.administer("GET", "/users/offboarded") == []
         await site.check_all_credentials()
@@ -379,7 +379,7 @@ async def test_leader_finishes_an_interrupted_offboarding_as_confirmed(monkeypat
             assert (await offboard(site, in_use=in_use))[0] == 503
         if is_readmitted:
             await offboarding.users.readmit("ann", "admin")
-        await finish_requests(site.api.world)
+        await finish_requests(site.api.harness)
         for holder in (site.tokens[0], site.hosts[0]):
             assert await can_download(site, holder.bearer) == still_valid
         review = await site.administer("GET", "/access-review?user=ann")
@@ -443,7 +443,7 @@ async def test_offboarding_lists_and_cancels_the_pending_csrs_for_a_key_of_the_p
 
 async def test_advice_during_an_upgrade_fits_the_holder_of_an_api_key(monkeypatch):
     async with open_site() as site:
-        monkeypatch.setattr(site.api.world.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
+        monkeypatch.setattr(site.api.harness.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
         with pytest.raises(Conflict, match="remove the key"):
             site.api.services.access.offboarding.users.require_cluster_support(has_api_key=True)
 

@@ -165,7 +165,7 @@ async def test_pages_have_the_order_of_the_whole_list_for_every_sort_field(tmp_p
         for number in range(1000, 1004):
             await rows.add_certificate(scene, f"row{number}")
         long_names = ",".join(f"name{number}.shop.example" for number in range(100))
-        scene.world.state.publish_certificate(certificate("row2000.shop.example", "shop", expires="", san=long_names))
+        scene.harness.state.publish_certificate(certificate("row2000.shop.example", "shop", expires="", san=long_names))
         for field in {*SORT_KEYS, "status"} - {"condition"}:
             for url in (f"/api/v1/certificates?sort={field}", f"/api/v1/certificates?sort=-{field}"):
                 whole_list = await read_page(scene, url)
@@ -182,7 +182,7 @@ async def test_client_that_renews_every_listed_certificate_reaches_the_end(tmp_p
             for name in find_rows(text):
                 renewed.append(name)
                 renewal = certificate(f"{name}.shop.example", "shop", issuer="test", age=-len(renewed) / 86400)
-                scene.world.state.publish_certificate(renewal)
+                scene.harness.state.publish_certificate(renewal)
 
         await read_all_pages(scene, "/api/v1/certificates?sort=expires&limit=2", renew)
         assert sorted(renewed) == names

@@ -40,7 +40,7 @@ ACME_TOKEN = {"username": "web", "scope": ["create"], "domains": ["*.example.com
 @asynccontextmanager
 async def open_api(**options):
     async with open_acme_test_server(serve=False, **options) as server:
-        yield Api(world=server.world, services=server.world.services, app=server.http.app)
+        yield Api(harness=server.harness, services=server.harness.services, app=server.http.app)
 
 
 async def call(api, method, path, body=None, *, key="admin", status=200):
@@ -94,7 +94,7 @@ async def test_colleague_is_added_promoted_and_removed_in_the_browser():
         assert "Anna (API key)" in (await admin.get("audit")).text
         for page in (link_page, welcome, key_page, users_page, confirmation, removed):
             assert not re.search("owner|team|leader", page.root.one("main").text, re.IGNORECASE)
-        stored = repr((api.world.storage._histories, list(api.world.cluster.items(""))))
+        stored = repr((api.harness.storage._histories, list(api.harness.cluster.items(""))))
         assert "Anna" in stored
         assert key not in stored
         assert address.partition("code=")[2] not in stored
@@ -160,7 +160,7 @@ async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_cloc
     async with open_api() as api:
         await invite(api, "anna")
         assert (await call(api, "GET", "/access-review?api_key=anna"))["history_gaps"] == []
-        backup = await create_backup_bytes(api.world.storage, STORAGE_PREFIXES)
+        backup = await create_backup_bytes(api.harness.storage, STORAGE_PREFIXES)
     storage = MemoryStorage(FixedClock())
     await restore(backup, storage, STORAGE_PREFIXES)
     async with open_api(storage=storage) as api, audited(api):
@@ -172,7 +172,7 @@ async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_cloc
 
 async def test_removal_ends_acme_access_to_the_token_of_another_person():
     async with open_acme_test_server(serve=False) as server:
-        api = Api(world=server.world, services=server.world.services, app=server.http.app)
+        api = Api(harness=server.harness, services=server.harness.services, app=server.http.app)
         key = await accept(api, await invite(api, "eve"))
         token = await call(api, "POST", "/token", ACME_TOKEN, status=201)
         eab = await call(api, "POST", f"/token/{token['id']}/acme-key", key=key)
@@ -252,7 +252,7 @@ async def test_enrollment_does_not_outlast_a_removal(autojump_clock, is_enrolled
 @pytest.mark.parametrize("moment", ["registration", "before approval", "approval", "hand-over"])
 async def test_new_acme_account_does_not_outlast_a_removal(autojump_clock, moment):
     async with open_acme_test_server(serve=False) as server:
-        api = Api(world=server.world, services=server.world.services, app=server.http.app)
+        api = Api(harness=server.harness, services=server.harness.services, app=server.http.app)
         key = await accept(api, await invite(api, "eve"))
         token = await call(api, "POST", "/token", ACME_TOKEN, key=key if moment == "hand-over" else "admin", status=201)
         client = server.client()
@@ -284,7 +284,7 @@ async def test_new_acme_account_does_not_outlast_a_removal(autojump_clock, momen
 
 async def test_configured_key_keeps_its_credentials_after_a_rename():
     async with open_acme_test_server(serve=False) as server:
-        api = Api(world=server.world, services=server.world.services, app=server.http.app)
+        api = Api(harness=server.harness, services=server.harness.services, app=server.http.app)
         configure_common(api.services, api_keys=(ApiKey(hash=hash_secret("other"), purpose="Before"),))
         token = await call(api, "POST", "/token", ACME_TOKEN, key="other", status=201)
         eab = await call(api, "POST", f"/token/{token['id']}/acme-key", key="other")
@@ -363,7 +363,7 @@ async def test_ambiguous_names_and_mixed_versions_are_refused(monkeypatch):
         for name in ("", "a (API key)", "a\nb", "a" * 65):
             await call(api, "POST", "/users", {"name": name}, status=400)
         await call(api, "POST", "/users", {"name": "ben", "role": "root"}, status=400)
-        monkeypatch.setattr(type(api.world.cluster), "get_data_format", lambda _self: formats.USERS - 1)
+        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _self: formats.USERS - 1)
         assert "upgrade all nodes" in str(await call(api, "POST", "/users", {"name": "ben"}, status=409))
         assert await list_statuses(api) == {"anna": "invited"}
 
@@ -397,7 +397,7 @@ async def test_restored_keys_and_links_stay_ended_after_the_review():
     async with open_api() as api:
         key = await accept(api, await invite(api, "anna"))
         unused = await invite(api, "ben")
-        backup = await create_backup_bytes(api.world.storage, STORAGE_PREFIXES)
+        backup = await create_backup_bytes(api.harness.storage, STORAGE_PREFIXES)
     storage = MemoryStorage(FixedClock())
     await restore(backup, storage, STORAGE_PREFIXES)
     async with open_api(storage=storage) as api:

@@ -27,7 +27,7 @@ from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.site import build_site
-from tests.unit.services.harness import World, open_world
+from tests.unit.services.harness import Harness, open_harness
 
 URL = "https://acme.house.test:8443"
 Key = Any  # of cryptography
@@ -103,7 +103,7 @@ def key_change(client: Client, key: AccountKey) -> Any:
 
 @attrs.frozen(kw_only=True)
 class AcmeTestServer:
-    world: World
+    harness: Harness
     acme: AcmeServer
     http: TrioClient
 
@@ -112,7 +112,7 @@ class AcmeTestServer:
 
     async def token(self, username: str = "alice", **changes: Any) -> Token:
         params = {"scope": COMBINABLE_SCOPES, "domains": ("*.example.com", "example.com"), **changes}
-        return (await self.world.tokens.create_token(TokenParams(username=username, **params)))[0]
+        return (await self.harness.tokens.create_token(TokenParams(username=username, **params)))[0]
 
     async def eab(self, token: Token) -> dict[str, str]:
         response = await self.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
@@ -127,10 +127,10 @@ class AcmeTestServer:
 
 @asynccontextmanager
 async def open_acme_test_server(
-    *, serve: bool = True, wait: float = 20.0, **world: Any
+    *, serve: bool = True, wait: float = 20.0, **harness: Any
 ) -> AsyncIterator[AcmeTestServer]:
     """Open a node with the ACME server enabled. If `serve` is false, orders are not processed."""
-    async with open_world(**world) as opened:
+    async with open_harness(**harness) as opened:
         services = opened.services
         config = AcmeServerConfig(url=URL, longest_wait=wait, issuer="test")
         services.settings.apply_config(attrs.evolve(services.settings.config, acme_server=config))
@@ -149,5 +149,5 @@ async def open_acme_test_server(
             with acme.subscribed():
                 if serve:
                     nursery.start_soon(acme.order_processor)
-                yield AcmeTestServer(world=opened, acme=acme, http=cast("TrioClient", app.test_client()))
+                yield AcmeTestServer(harness=opened, acme=acme, http=cast("TrioClient", app.test_client()))
             nursery.cancel_scope.cancel()

@@ -28,8 +28,8 @@ CADDY = "Caddy/2.6.2 CertMagic acmez (linux; amd64)"
 @asynccontextmanager
 async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncIterator[AcmeTestServer]:
     """Open a test ACME server whose node writes the audit log as a leader does."""
-    async with open_acme_test_server(clock=clock) as server, run_in_background(lambda: server.world.audit(1)):
-        settings = server.world.services.settings
+    async with open_acme_test_server(clock=clock) as server, run_in_background(lambda: server.harness.audit(1)):
+        settings = server.harness.services.settings
         changed = attrs.evolve(settings.config.acme_server, **acme_server)
         settings.apply_config(attrs.evolve(settings.config, acme_server=changed))
         await trio.testing.wait_all_tasks_blocked()
@@ -38,7 +38,7 @@ async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncI
 
 async def entries(server: AcmeTestServer, **search: Any) -> list[AuditRecord]:
     """Return the matching audit entries, oldest first."""
-    result = await server.world.audit.search(AuditSearchCriteria(**search), limit=100)
+    result = await server.harness.audit.search(AuditSearchCriteria(**search), limit=100)
     return list(reversed(result.entries))
 
 
@@ -67,7 +67,7 @@ async def revoke(client: Client, chain: str, *, key: Any = None, **more: Any) ->
 
 def list_validity_at_ca(server: AcmeTestServer, *chains: str) -> list[bool]:
     """Return whether each certificate is unrevoked at the CA."""
-    return [not server.world.ca.has_revoked(chain) for chain in chains]
+    return [not server.harness.ca.has_revoked(chain) for chain in chains]
 
 
 async def bearer(server: AcmeTestServer, **more: Any) -> dict[str, str]:
@@ -78,7 +78,7 @@ async def bearer(server: AcmeTestServer, **more: Any) -> dict[str, str]:
 
 async def replace_all(server: AcmeTestServer, reason: str) -> str:
     payload = OperationParams(all=True, revoke=True, reason=reason)
-    return (await server.world.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
+    return (await server.harness.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
 
 
 @attrs.define

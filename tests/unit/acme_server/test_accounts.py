@@ -48,8 +48,8 @@ async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
         await abandoned.post(
             "key-change", key_change(abandoned, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))
         )
-        for token in server.world.tokens.list_tokens():
-            await server.world.tokens.revoke_token(token.id)
+        for token in server.harness.tokens.list_tokens():
+            await server.harness.tokens.revoke_token(token.id)
         await server.acme.clean_up_expired_records()
         assert problem_type((await abandoned.order("www.example.com"))[1]) in {"unauthorized", "malformed"}
         clock.at += timedelta(days=364)
@@ -60,10 +60,10 @@ async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
         assert (await moved.order("www.example.com"))[0].status_code == 201
         assert problem_type((await abandoned.order("www.example.com"))[1]) == "accountDoesNotExist"
         path = keys.ACME_ACCOUNT.build_path("certificates", abandoned.account.rpartition("/")[2])
-        assert (await server.world.storage.get(path)).value == {"account": "deleted"}  # 0.2.0 can't read `{}`
+        assert (await server.harness.storage.get(path)).value == {"account": "deleted"}  # 0.2.0 can't read `{}`
         for _ in range(2):
-            await server.world.base.collections.clean_up()
-        assert len(await server.world.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
+            await server.harness.base.collections.clean_up()
+        assert len(await server.harness.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
 
 
 async def test_an_account_without_a_certificate_is_kept() -> None:
@@ -185,7 +185,7 @@ async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(writ
         storage.writes = write
         storage.done = done
         assert (await client.post("key-change", key_change(client, new)))[0].status_code == 503
-        await server.world.base.collections.catch_up()
+        await server.harness.base.collections.catch_up()
         other = attrs.evolve(client, key=new)
         works = [(await candidate.post(client.account))[0].status_code == 200 for candidate in (client, other)]
         assert works == ([False, True] if (write, done) == (2, True) else [True, False])
@@ -197,10 +197,10 @@ async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(writ
 async def test_an_account_moves_to_the_successor_of_its_token() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        old = server.world.tokens.list_tokens()[0]
+        old = server.harness.tokens.list_tokens()[0]
         new = await server.token(domains=("*.example.org",))
         await client.register(await server.eab(new))
-        await server.world.tokens.revoke_token(old.id)
+        await server.harness.tokens.revoke_token(old.id)
         assert (await client.order("www.example.org"))[0].status_code == 201
 
 
@@ -208,16 +208,16 @@ async def test_an_account_moves_to_the_successor_of_its_token() -> None:
 async def test_node_with_stale_account_falls_back_to_storage(change: str) -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        old = server.world.tokens.list_tokens()[0]
-        (map_key, before), *_ = server.world.cluster.items("acme-account/")
+        old = server.harness.tokens.list_tokens()[0]
+        (map_key, before), *_ = server.harness.cluster.items("acme-account/")
         if change == "key":
             new = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
             assert (await client.post("key-change", key_change(client, new)))[0].status_code == 200
             client.key = new
         else:
             await client.register(await server.eab(await server.token()))
-            await server.world.tokens.revoke_token(old.id)
-        server.world.cluster.put(map_key, before)
+            await server.harness.tokens.revoke_token(old.id)
+        server.harness.cluster.put(map_key, before)
         response, record = await client.post(client.account)
         assert (response.status_code, record["status"]) == (200, "valid")
 
@@ -226,7 +226,7 @@ async def test_node_with_stale_account_falls_back_to_storage(change: str) -> Non
 async def test_accounts_keep_working_after_server_url_changes(url: str) -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        settings = server.world.services.settings
+        settings = server.harness.services.settings
         moved = attrs.evolve(settings.config.acme_server, url=url)
         settings.apply_config(attrs.evolve(settings.config, acme_server=moved))
         client.url = url  # from the directory; clients keep the address of their account
@@ -239,7 +239,7 @@ async def test_cleanup_keeps_records_of_newer_versions() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
         id = client.account.rpartition("/")[2]
-        shared = server.world.cluster
+        shared = server.harness.cluster
         written = {f"acme-account/{id}": b'{"key":7}', "acme-order/x": b'{"names":7}'}
         shared.put_all(written)
         await server.acme.clean_up_expired_records()

@@ -68,7 +68,7 @@ async def test_client_without_eab_can_order_after_approval() -> None:
         assert id_of(client) in problem["detail"]
         assert (await client.post(client.account, {"contact": []}))[0].status_code == 403
         clock.at += timedelta(days=4)  # a long weekend
-        await server.world.base.collections.clean_up()
+        await server.harness.base.collections.clean_up()
         token = await server.token()
         stranger = await server.http.post("/api/v1/acme-account/approve", json={"account": id_of(client)})
         assert stranger.status_code == 401
@@ -86,7 +86,7 @@ async def test_an_approval_that_storage_has_not_confirmed_can_be_repeated(monkey
     async with open_audited(approval=True) as server:
         client = await register_pending(server)
         token = await server.token()
-        storage = server.world.storage
+        storage = server.harness.storage
         put = storage.put
         for put_method, status in ((unanswered, 503), (put, 204)):
             monkeypatch.setattr(storage, "put", put_method)
@@ -209,8 +209,8 @@ def test_source_with_most_pending_accounts_is_evicted(
 @pytest.mark.usefixtures("full_layout")
 async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
     async with open_audited(approval=True) as server:
-        api = Api(world=server.world, services=server.world.services, app=server.http.app)  # type: ignore[arg-type]
-        server.world.state.publish_certificate(certificate("a.example", issuer="test"))  # brings the key figures
+        api = Api(harness=server.harness, services=server.harness.services, app=server.http.app)  # type: ignore[arg-type]
+        server.harness.state.publish_certificate(certificate("a.example", issuer="test"))  # brings the key figures
         token = await server.token(purpose="NAS")
         admin = await administrator(api)
         assert "No clients are waiting" in (await admin.get("acme-clients")).text
@@ -241,11 +241,11 @@ async def test_pending_client_of_last_release_can_be_approved() -> None:
         key = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
         client = Client(http=server.http, key=key)
         await client.post("new-account", {}, kid="")
-        ((map_key, _),) = server.world.cluster.items("acme-pending/")
+        ((map_key, _),) = server.harness.cluster.items("acme-pending/")
         id = map_key.removeprefix("acme-pending/")
         record = b'{"id":"%s","key":%s,"contact":["mailto:a@example.com"],"client":"acmetool/0.2","created_at":%d}'
         pending = server.acme.accounts.pending.require_account(id)
-        server.world.cluster.put(map_key, record % (id.encode(), encode(pending.key), pending.created_at))
+        server.harness.cluster.put(map_key, record % (id.encode(), encode(pending.key), pending.created_at))
         ((pending_client,), token) = await list_pending(server), await server.token()
         assert (pending_client["client"], pending_client["address"]) == ("acmetool/0.2", "")
         assert (await decide(server, "approve", account=id, token=token.id)).status_code == 204

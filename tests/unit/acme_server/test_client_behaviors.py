@@ -35,11 +35,11 @@ async def read_profiles(server: AcmeTestServer, user_agent: str = CERT_MANAGER) 
 
 
 def make_ca_unavailable(server: AcmeTestServer) -> None:
-    server.world.services.issuer_health.record_check("test", errors.AcmeDirectoryUnavailable("connection refused"))
+    server.harness.services.issuer_health.record_check("test", errors.AcmeDirectoryUnavailable("connection refused"))
 
 
 def change_issuer(server: AcmeTestServer, **changes: Any) -> None:
-    settings = server.world.services.settings
+    settings = server.harness.services.settings
     issuers = {**settings.issuers, "test": attrs.evolve(settings.issuers["test"], **changes)}
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
@@ -138,7 +138,7 @@ async def test_node_that_lags_behind_asks_the_client_to_retry(
         response, _ = await client.post(f"{created.headers['Location']}/certificate")
         assert response.status_code == 503
 
-        monkeypatch.setattr(server.world.cluster, "get_leader_name", lambda: None)
+        monkeypatch.setattr(server.harness.cluster, "get_leader_name", lambda: None)
         response, problem = await client.post("order/elsewhere")
         assert response.status_code == 503
         assert "can't look up the order" in problem["detail"]
@@ -146,11 +146,11 @@ async def test_node_that_lags_behind_asks_the_client_to_retry(
 
 async def test_directory_keeps_the_profiles_of_an_unavailable_ca() -> None:
     async with open_acme_test_server() as server:
-        server.world.ca.said = IssuerMetadata(profiles=PROFILES)
+        server.harness.ca.said = IssuerMetadata(profiles=PROFILES)
         await (await server.registered()).order("www.example.com")
         make_ca_unavailable(server)
         await server.acme.clean_up_expired_records()
-        assert server.world.cluster.items(CA_METADATA_PREFIX)
+        assert server.harness.cluster.items(CA_METADATA_PREFIX)
         assert await read_profiles(server) == (200, PROFILES)
 
         change_issuer(server, ca_dir_url="https://other-ca.example.com/directory")
@@ -170,10 +170,10 @@ async def test_directory_with_unknown_profiles_is_withheld_from_clients_that_kee
 
 async def test_profiles_are_not_shared_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_acme_test_server() as server:
-        monkeypatch.setattr(server.world.cluster, "get_data_format", lambda: formats.CA_METADATA - 1)
-        server.world.ca.said = IssuerMetadata(profiles=PROFILES)
+        monkeypatch.setattr(server.harness.cluster, "get_data_format", lambda: formats.CA_METADATA - 1)
+        server.harness.ca.said = IssuerMetadata(profiles=PROFILES)
         assert await read_profiles(server) == (200, PROFILES)
-        assert not server.world.cluster.items(CA_METADATA_PREFIX)
+        assert not server.harness.cluster.items(CA_METADATA_PREFIX)
 
 
 async def test_cert_manager_moves_to_another_token_after_its_token_was_revoked() -> None:

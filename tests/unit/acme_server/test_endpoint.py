@@ -11,7 +11,7 @@ from acme_manager.acme_server.server import AcmeTlsEndpoint
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.http_server.tls.contexts import perform_in_memory_handshake
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.acme_server.harness import open_acme_test_server
 
 
@@ -36,9 +36,9 @@ async def test_a_renewed_certificate_is_used_without_a_restart() -> None:
         open_acme_test_server(common=CommonConfig(server_managed_keys=False)) as server,
         trio.open_nursery() as nursery,
     ):
-        state = server.world.state
-        certificates = server.world.certificates
-        endpoint = AcmeTlsEndpoint(server.acme, state, certificates, server.world.services.preflight)
+        state = server.harness.state
+        certificates = server.harness.certificates
+        endpoint = AcmeTlsEndpoint(server.acme, state, certificates, server.harness.services.preflight)
         nursery.start_soon(endpoint.certificate.run_load_loop)
         nursery.start_soon(endpoint.certificate.run_order_loop)
         first = await served_serial(endpoint)
@@ -46,7 +46,7 @@ async def test_a_renewed_certificate_is_used_without_a_restart() -> None:
         (own,) = [certificate for _, certificate in state.certificates.items()]
         assert (own.id.key, own.domain, own.serial) == (f"{SERVER_OWNER}/acme.house.test", "acme.house.test", first)
         renewed = await certificates.renew(own.id, "due")
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while await served_serial(endpoint) == first:  # noqa: ASYNC110 it sets no event
                 await trio.sleep(0.01)
         assert await served_serial(endpoint) == renewed.certificate.serial

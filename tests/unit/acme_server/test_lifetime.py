@@ -18,14 +18,14 @@ NOT_AFTER = NOW + timedelta(days=6, hours=20)
 @pytest.mark.parametrize(("version", "exact"), [(formats.EXACT_EXPIRY - 1, None), (formats.EXACT_EXPIRY, NOT_AFTER)])
 async def test_exact_expiry_is_stored_only_once_all_nodes_know_the_field(version, exact, monkeypatch):
     async with open_acme_test_server() as server:
-        monkeypatch.setattr(server.world.cluster, "get_data_format", lambda: version)
-        settings = server.world.services.settings
+        monkeypatch.setattr(server.harness.cluster, "get_data_format", lambda: version)
+        settings = server.harness.services.settings
         limited = attrs.evolve(settings.issuers["test"], max_days=30)
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": limited}))
 
         await (await server.registered()).certificate("a.example.com", notAfter=NOT_AFTER.isoformat())
 
-        (request,) = server.world.ca.requests
+        (request,) = server.harness.ca.requests
         assert (request.days, request.not_after) == (7, exact)
-        (record,) = server.world.state.certificates.records()
+        (record,) = server.harness.state.certificates.records()
         assert ("acme_not_after" in certificate_to_json(record)) == bool(exact)

@@ -21,7 +21,7 @@ SHOP = "shop.example.com"
 
 def inventory(server: AcmeTestServer) -> list[tuple[str, str]]:
     """Return the domain and SANs of each record."""
-    return sorted((record.domain, record.san) for _, record in server.world.state.certificates.items())
+    return sorted((record.domain, record.san) for _, record in server.harness.state.certificates.items())
 
 
 async def window_ends(server: AcmeTestServer, chain: str) -> datetime:
@@ -41,7 +41,7 @@ async def test_certificates_with_different_key_types_are_renewed_separately() ->
         id = await replace_all(server, "superseded")
         _, new = await client.certificate(WWW, csr=csr_for(WWW), replaces=ari_id_of(chains[KeyType.EC256]))
         assert list_validity_at_ca(server, *chains.values(), new) == [True, False, True]
-        progress = await server.world.operations.get_progress(server.world.operations.get_operation(id))
+        progress = await server.harness.operations.get_progress(server.harness.operations.get_operation(id))
         assert (progress.done, progress.waiting_for_host) == (1, 1)
         assert await window_ends(server, chains[KeyType.RSA2048]) <= clock.at
         assert await window_ends(server, new) > clock.at
@@ -52,7 +52,7 @@ async def test_changing_key_type_with_replaces_reuses_the_record() -> None:
         client = await server.registered()
         _, old = await client.certificate(WWW, csr=csr_for(WWW, key=generate_private_key(KeyType.RSA2048)))
         _, new = await client.certificate(WWW, replaces=ari_id_of(old))
-        ((_, record),) = server.world.state.certificates.items()
+        ((_, record),) = server.harness.state.certificates.items()
         assert (record.encryption, int(record.serial, 16)) == ("ECDSA-256", leaf(new).serial_number)
 
 
@@ -63,7 +63,7 @@ async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
         _, shop = await client.certificate(SHOP, replaces=ari_id_of(www))
         assert inventory(server) == [(SHOP, ""), (WWW, "")]
         headers = await bearer(server)
-        ((_, record),) = [item for item in server.world.state.certificates.items() if item[1].domain == SHOP]
+        ((_, record),) = [item for item in server.harness.state.certificates.items() if item[1].domain == SHOP]
         await server.http.delete(f"/api/v1/certificate/{record.name}?revoke=true", headers=headers)
         assert list_validity_at_ca(server, www, shop) == [True, False]
 
@@ -71,15 +71,15 @@ async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
 async def test_renewal_moves_to_new_issuer_when_old_issuer_is_removed() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        services = server.world.services
+        services = server.harness.services
         await client.certificate(WWW)
         settings = services.settings
-        records = server.world.state.certificates
+        records = server.harness.state.certificates
         new_issuer = attrs.evolve(settings.issuers["test"], name="new")
         acme = attrs.evolve(settings.config.acme_server, issuer="new")
         settings.apply_config(attrs.evolve(settings.config, issuers={"new": new_issuer}, acme_server=acme))
         by_dns = attrs.evolve(new_issuer, dns_challenge="memory", http_challenge="")
-        services.issuers.replace_all({"new": ConfiguredIssuer(by_dns, server.world.ca)})
+        services.issuers.replace_all({"new": ConfiguredIssuer(by_dns, server.harness.ca)})
         ((_, old),) = records.items()
         assert services.renewal.plans.describe_renewal(old)["code"] != "no_issuer"
         await client.certificate(WWW)
@@ -128,7 +128,7 @@ async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how:
         await client.certificate(WWW, **({"replaces": ari_id_of(installed)} if how == "a lost answer" else {}))
         assert await window_ends(server, installed) > clock.at + timedelta(days=50)
         clock.at += timedelta(minutes=1)
-        await server.world.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "a test")
+        await server.harness.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "a test")
         assert await window_ends(server, installed) <= clock.at
 
 
@@ -139,13 +139,13 @@ async def test_renewal_info_is_due_after_revocation(by: str) -> None:
         headers = await bearer(server)
         _, chain = await client.certificate(WWW)
         clock.at += timedelta(minutes=1)
-        ((_, record),) = server.world.state.certificates.items()
+        ((_, record),) = server.harness.state.certificates.items()
         if by == "its owner":
             await server.http.delete(f"/api/v1/certificate/{record.name}?revoke=true&reason=1", headers=headers)
         elif by == "its client":
             assert await revoke(client, chain) == (200, "")
         else:
-            await server.world.removal.delete(record.id, revoke=True)
+            await server.harness.removal.delete(record.id, revoke=True)
         assert list_validity_at_ca(server, chain) == [False]
         assert await window_ends(server, chain) <= clock.at
         await client.certificate(WWW)

@@ -41,7 +41,7 @@ async def test_proxmox_ve_orders_renews_and_revokes() -> None:
             if old:
                 await post("revoke-cert", {"certificate": der(old), "reason": 0})
             old = chain
-        assert len(server.world.ca.revoked) == 1
+        assert len(server.harness.ca.revoked) == 1
 
 
 async def test_dehydrated_0_6_finds_its_account_again() -> None:

@@ -62,9 +62,9 @@ async def test_a_client_gets_a_certificate_without_solving_a_challenge() -> None
         assert response.headers["Content-Type"] == "application/pem-certificate-chain"
         assert names_in(chain) == {"www.example.com", "*.example.com"}
         assert chain.count("BEGIN CERTIFICATE") == 2
-        assert len(server.world.ca.placed) == 1
+        assert len(server.harness.ca.placed) == 1
         ended = [{"issuer": "test", "outcome": outcome} for outcome in ("issued", "failed")]
-        count = partial(server.world.registry.get_sample_value, "acme_manager_acme_server_orders_total")
+        count = partial(server.harness.registry.get_sample_value, "acme_manager_acme_server_orders_total")
         assert [*map(count, ended)] == [1, 0]
 
 
@@ -73,10 +73,10 @@ async def test_a_renewal_is_the_next_version_of_the_same_record() -> None:
         client = await server.registered()
         first, _ = await client.certificate("www.example.com")
         second, chain = await client.certificate("www.example.com")
-        (record,) = [certificate for _, certificate in server.world.state.certificates.items()]
+        (record,) = [certificate for _, certificate in server.harness.state.certificates.items()]
         assert record.renewal_count == 1
         assert record.serial == f"{x509.load_pem_x509_certificate(chain.encode()).serial_number:x}"
-        assert [bool(request.replaces) for request in server.world.ca.requests] == [False, True]
+        assert [bool(request.replaces) for request in server.harness.ca.requests] == [False, True]
         assert (await client.post(first["certificate"]))[1] != (await client.post(second["certificate"]))[1]
 
 
@@ -84,7 +84,7 @@ async def test_download_waits_until_certificate_is_replicated(autojump_clock: ob
     async with open_acme_test_server() as server:
         client = await server.registered()
         order, chain = await client.certificate("www.example.com")
-        certificates = server.world.state.certificates
+        certificates = server.harness.state.certificates
         ((key, certificate),) = certificates.items()
         certificates.remove(key)
         async with trio.open_nursery() as nursery:
@@ -142,12 +142,12 @@ async def test_the_same_csr_again_gets_the_same_certificate() -> None:
         assert (refused.status_code, problem["type"].rpartition(":")[2]) == (403, "orderNotReady")
         _, same = await client.certificate("www.example.com", csr=csr)  # a client that missed the response
         assert same == chain
-        assert len(server.world.ca.placed) == 1
+        assert len(server.harness.ca.placed) == 1
 
 
 async def test_short_lived_certificate_is_renewed_for_same_csr() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
-        server.world.ca.now, server.world.ca.lifetime = clock.now, timedelta(minutes=21)
+        server.harness.ca.now, server.harness.ca.lifetime = clock.now, timedelta(minutes=21)
         client = await server.registered()
         csr = csr_for("www.example.com")
         _, first = await client.certificate("www.example.com", csr=csr)
@@ -160,11 +160,11 @@ async def test_short_lived_certificate_is_renewed_for_same_csr() -> None:
 @pytest.mark.parametrize(("identity", "days"), [("pki.goog", 30), ("letsencrypt.org", 0), ("unknown.test", 0)])
 async def test_requested_lifetime_is_used_if_ca_supports_it(identity: str, days: int) -> None:
     async with open_acme_test_server() as server:
-        server.world.ca.said = IssuerMetadata(caa_identities=(identity,))
+        server.harness.ca.said = IssuerMetadata(caa_identities=(identity,))
         client = await server.registered()
         await client.certificate("a.example.com", notAfter=(NOW + timedelta(days=30, seconds=-2)).isoformat())
         await client.certificate("b.example.com", notAfter="0001-01-01T00:00:00Z")  # Go's zero time
-        assert [request.days for request in server.world.ca.requests] == [days, 0]
+        assert [request.days for request in server.harness.ca.requests] == [days, 0]
 
 
 async def test_order_does_not_expire_when_clock_jumps_ahead() -> None:
@@ -178,7 +178,7 @@ async def test_order_does_not_expire_when_clock_jumps_ahead() -> None:
         assert (await client.post(order_url))[1]["status"] == "ready"
         await server.acme.clean_up_expired_records()
         assert (await client.post(order["finalize"], {"csr": csr}))[1]["status"] == "valid"
-        server.world.cluster.remove(f"acme-order/{order_url.rpartition('/')[2]}")  # as after a restart of all nodes
+        server.harness.cluster.remove(f"acme-order/{order_url.rpartition('/')[2]}")  # as after a restart of all nodes
         assert (await client.post(order_url))[1]["status"] == "valid"
         clock.ahead, clock.at = timedelta(), clock.at + timedelta(days=2)
         await server.acme.clean_up_expired_records()
@@ -197,10 +197,10 @@ async def test_an_order_has_up_to_100_names() -> None:
 async def test_ip_address_order_requires_issuer_that_can_validate_it() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered(domains=("192.0.2.*",))
-        services = server.world.services
+        services = server.harness.services
         response, problem = await client.order("192.0.2.1")
         assert (response.status_code, "not configured to validate these names" in problem["detail"]) == (403, True)
-        services.issuers.replace_all({"test": ConfiguredIssuer(services.settings.issuers["test"], server.world.ca)})
+        services.issuers.replace_all({"test": ConfiguredIssuer(services.settings.issuers["test"], server.harness.ca)})
         order, chain = await client.certificate("192.0.2.1")
         assert names_in(chain) == {"192.0.2.1"}
         _, address = await client.post(order["authorizations"][0])
@@ -246,7 +246,7 @@ async def test_two_accounts_have_two_certificates_for_one_name() -> None:
             client = server.client()
             await client.register(await server.eab(token))
             await client.certificate("www.example.com")
-        assert len(server.world.state.certificates) == 2
+        assert len(server.harness.state.certificates) == 2
 
 
 async def test_an_order_whose_leader_has_died_is_continued_by_the_next() -> None:
@@ -264,15 +264,15 @@ async def test_an_order_whose_leader_has_died_is_continued_by_the_next() -> None
             await server.acme.orders.wait_until_processed(open_order, 5)
             nursery.cancel_scope.cancel()
         assert (await client.post(order_url))[1]["status"] == "valid"
-        assert len(server.world.ca.placed) == 1
-        assert server.world.state.certificates.get(open_order.certificate) is not None
+        assert len(server.harness.ca.placed) == 1
+        assert server.harness.state.certificates.get(open_order.certificate) is not None
         assert CertificateId.from_key(open_order.certificate).owner == "alice"
 
 
 async def test_request_is_repeated_if_leader_dies_before_replicating(autojump_clock: object) -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        cluster = server.world.cluster
+        cluster = server.harness.cluster
         extensions = server.http.app.extensions
         forwarder = extensions[FORWARDER]
 
@@ -298,7 +298,7 @@ async def test_request_is_repeated_if_leader_dies_before_replicating(autojump_cl
 async def test_a_request_waits_for_a_leader_while_storage_is_unavailable(autojump_clock: object) -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        cluster = server.world.cluster
+        cluster = server.harness.cluster
         cluster.leading = False
         cluster.explain_why_not_writable = lambda: StorageUnavailable("there is no leader, and storage did not answer")
         async with trio.open_nursery() as nursery:
@@ -341,7 +341,7 @@ async def test_orders_with_a_csr_outlive_a_restart_of_all_nodes() -> None:
         assert names_in((await client.post(done["certificate"]))[1]) == {"a.example.com"}
         _, done = await client.post(second["finalize"], {"csr": csr})
         assert names_in((await client.post(done["certificate"]))[1]) == {"b.example.com"}
-        assert (len(server.world.ca.resumed), server.world.ca.placed) == (1, [])
+        assert (len(server.harness.ca.resumed), server.harness.ca.placed) == (1, [])
 
 
 @pytest.mark.parametrize("then", ["asks for its order", "orders with another key", "is never seen again"])
@@ -365,7 +365,7 @@ async def test_resumed_order_is_not_finalized_until_client_returns(autojump_cloc
         await trio.sleep(1)
 
     async with open_acme_test_server(storage=storage, ca=MemoryCa(takes_a_second)) as server:
-        client.http, ca, order_url = server.http, server.world.ca, order["finalize"].removesuffix("/finalize")
+        client.http, ca, order_url = server.http, server.harness.ca, order["finalize"].removesuffix("/finalize")
         await trio.sleep(600)
         assert (len(ca.resumed), ca.issued) == (1, {})
         if then == "is never seen again":
@@ -401,7 +401,7 @@ async def test_hosts_with_one_account_get_a_certificate_each_at_the_same_time(au
         assert [leaf_matches_csr_key(chains[host], decode_base64url(csr, "it")) for host, csr in enumerate(csrs)] == [
             True
         ] * 3
-        assert len(server.world.ca.placed) == 3
+        assert len(server.harness.ca.placed) == 3
 
 
 async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(autojump_clock: object) -> None:
@@ -413,8 +413,8 @@ async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(auto
             reached.set()
             await resume.wait()
         elif step == "finalize":  # the next leader needs the stored CSR
-            records = server.world.issuing.open_orders.order_records
-            (order,) = server.world.issuing.open_orders.records.values()
+            records = server.harness.issuing.open_orders.order_records
+            (order,) = server.harness.issuing.open_orders.records.values()
             stored_orders.append(await records.read(order.certificate.id))
 
     stored_orders = list[OrderRecord | None]()
@@ -428,14 +428,14 @@ async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(auto
             assert order["status"] == "processing"
             order_urls.append(response.headers["Location"])
             await reached.wait()
-            server.world.services.clock.at += timedelta(seconds=30)
+            server.harness.services.clock.at += timedelta(seconds=30)
         resume.set()
         old, new = [order_url.rpartition("/")[2] for order_url in order_urls]
         assert (await server.acme.orders.wait_until_processed(server.acme.orders.get(new), 10)).serial
         await trio.sleep(60)  # the old order is not polled
         assert server.acme.orders.get(old).error is not None
         assert [record and record.csr for record in stored_orders] == [decode_base64url(csr, "the CSR")]
-        assert len(server.world.ca.placed) == 1
+        assert len(server.harness.ca.placed) == 1
         _, done = await client.post(order_urls[1])
         assert names_in((await client.post(done["certificate"]))[1]) == {"www.example.com"}
 
@@ -445,13 +445,13 @@ async def test_order_with_other_names_does_not_replace_csr_of_running_order() ->
     resume = trio.Event()
 
     async def slowly(step: str) -> None:
-        if step == "validate" and len(server.world.ca.placed) == 2:
+        if step == "validate" and len(server.harness.ca.placed) == 2:
             reached.set()
             await resume.wait()
 
     async with open_acme_test_server(before=slowly, wait=0.0) as server:
         client = await server.registered()
-        ca = server.world.ca
+        ca = server.harness.ca
         replaces = {}
         for names in (["www.example.com"], ["www.example.com"], ["www.example.com", "new.example.com"]):
             _, order = await client.order(*names, **replaces)
@@ -492,7 +492,7 @@ async def test_an_order_of_a_dead_leader_is_finalized_with_the_key_of_the_next_a
         (again,) = server.acme.orders.list_account_orders(client.account.rpartition("/")[2])
         stored = await server.acme.order_processor._issue_with_retries(again)
         assert leaf_matches_csr_key(stored.cert, parse_csr(again.csr).der)
-        assert len(server.world.ca.placed) == 1
+        assert len(server.harness.ca.placed) == 1
 
 
 async def test_next_leader_places_no_order_for_a_client_that_has_ordered_again(autojump_clock: object) -> None:
@@ -522,7 +522,7 @@ async def test_next_leader_places_no_order_for_a_client_that_has_ordered_again(a
 
     async with open_acme_test_server(storage=storage, cluster=cluster, clock=clock) as server:
         await trio.sleep(60)
-        assert server.world.ca.placed == []
+        assert server.harness.ca.placed == []
         assert "superseded" in server.acme.orders.get(abandoned.id).error.detail
 
 

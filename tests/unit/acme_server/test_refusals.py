@@ -58,12 +58,12 @@ async def test_error_names_the_identifier_that_token_may_not_request() -> None:
 async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        teams = server.world.services.access.teams
+        teams = server.harness.services.access.teams
         await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
         response, problem = await client.order("pay.example.com")
         assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
-        approvals = server.world.services.access.approvals
+        approvals = server.harness.services.access.approvals
         (request,) = approvals.list_requests()
         await approvals.approve(request.id, ApprovalParticipant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")
@@ -78,7 +78,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
 async def test_weekly_order_limit_does_not_block_renewals() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        await server.world.services.access.teams.save_team("alice", Team(orders_a_week=1))
+        await server.harness.services.access.teams.save_team("alice", Team(orders_a_week=1))
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
         response, problem = await client.order("mail.example.com")
@@ -91,7 +91,7 @@ async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(mo
         client = await server.registered()
         _, order = await client.order("www.example.com")
         with monkeypatch.context() as patch:
-            patch.setattr(type(server.world.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
+            patch.setattr(type(server.harness.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
             response, problem = await client.post(order["finalize"], {"csr": csr})
             assert (response.status_code, problem_type(problem)) == (400, "badCSR")
             assert "nodes of an older release" in problem["detail"]
@@ -103,9 +103,9 @@ async def test_revoking_token_disables_its_accounts_immediately() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
         order, _ = await client.certificate("www.example.com")
-        (token,) = server.world.tokens.list_tokens()
-        await server.world.tokens.revoke_token(token.id)
-        before = dict(server.world.cluster.items("acme-account/"))
+        (token,) = server.harness.tokens.list_tokens()
+        await server.harness.tokens.revoke_token(token.id)
+        before = dict(server.harness.cluster.items("acme-account/"))
         for url, payload in (
             ("new-order", {"identifiers": [{"type": "dns", "value": "a.example.com"}]}),
             (order["certificate"], None),
@@ -116,13 +116,13 @@ async def test_revoking_token_disables_its_accounts_immediately() -> None:
             response, problem = await client.post(url, payload)
             assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
             assert "was revoked" in problem["detail"]
-        assert dict(server.world.cluster.items("acme-account/")) == before
+        assert dict(server.harness.cluster.items("acme-account/")) == before
 
 
 async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile() -> None:
     async def revoke(step: str) -> None:
         if step == "validate":
-            await server.world.tokens.revoke_token(server.world.tokens.list_tokens()[0].id)
+            await server.harness.tokens.revoke_token(server.harness.tokens.list_tokens()[0].id)
 
     async with open_acme_test_server(before=revoke) as server:
         client = await server.registered()
@@ -130,7 +130,7 @@ async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
         response, problem = await client.post(order["certificate"])
         assert (response.status_code, "was revoked" in problem["detail"]) == (403, True)
-        assert len(server.world.state.certificates) == 1
+        assert len(server.harness.state.certificates) == 1
 
 
 async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None:
@@ -140,7 +140,7 @@ async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None
     for fallback in ({}, {"second": MemoryCa()}):
         async with open_acme_test_server(before=fail_unavailable, fallback=fallback) as server:
             client = await server.registered()
-            server.world.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+            server.harness.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
             if fallback:
                 await client.certificate("www.example.com")
             else:
@@ -163,15 +163,15 @@ async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
     second = MemoryCa()
     async with open_acme_test_server(before=fail_unavailable, fallback={"second": second}) as server:
         client = await server.registered(issuers=("test",))
-        settings = server.world.services.settings
+        settings = server.harness.services.settings
         alone = attrs.evolve(settings.issuers["test"], fallback=())
         issuers = {**settings.issuers, "test": alone}
         acme = AcmeServerConfig(url=URL)
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
         await client.certificate("www.example.com")
         closed = True
-        server.world.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
-        await server.world.operations.start_operation(
+        server.harness.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+        await server.harness.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="second"), "a test"
         )
         for _ in range(2):
@@ -183,13 +183,13 @@ async def test_renewal_keeps_its_issuer_when_default_issuer_changes() -> None:
     second = MemoryCa()
     async with open_acme_test_server(fallback={"second": second}) as server:
         client = await server.registered()
-        settings = server.world.services.settings
+        settings = server.harness.services.settings
         for names in (("test", "second"), ("second", "test")):
             issuers = {name: settings.issuers[name] for name in names}
             acme = AcmeServerConfig(url=URL)
             settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
             await client.certificate("www.example.com")
-        assert (len(server.world.ca.placed), len(second.placed)) == (2, 0)
+        assert (len(server.harness.ca.placed), len(second.placed)) == (2, 0)
         _, order = await client.order("new.example.com")
         assert server.acme.orders.get(order["finalize"].split("/")[-2]).issuer == "second"
 
@@ -199,7 +199,9 @@ async def test_ca_rate_limit_is_reported_on_new_order() -> None:
         client = await server.registered()
         names = [parse_identifier("www.example.com")]
         ca_problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many certificates")
-        server.world.budgets.record_failure("test", names, IssuerRateLimited("too many", ca_problem, retry_after=7200))
+        server.harness.budgets.record_failure(
+            "test", names, IssuerRateLimited("too many", ca_problem, retry_after=7200)
+        )
         response, problem = await client.order("www.example.com")
         assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
             429,
@@ -211,9 +213,9 @@ async def test_ca_rate_limit_is_reported_on_new_order() -> None:
 
 async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
     async with open_acme_test_server() as server:
-        state = server.world.state
-        budgets = server.world.budgets
-        with_limits(server.world.base.context.settings, "letsencrypt")
+        state = server.harness.state
+        budgets = server.harness.budgets
+        with_limits(server.harness.base.context.settings, "letsencrypt")
         client = await server.registered()
         await client.certificate("www.example.com")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
@@ -221,7 +223,7 @@ async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
             record_issuance(budgets, "test", www)
         await client.certificate("www.example.com")  # a preset refuses no order
         configured = TokenBucketLimit(5, 7 * 86400)
-        with_limits(server.world.base.context.settings, "letsencrypt", certificates_per_set=configured)
+        with_limits(server.harness.base.context.settings, "letsencrypt", certificates_per_set=configured)
         assert (await client.order("www.example.com"))[0].status_code == 429
         ((key, present),) = state.certificates.items()
         now = budgets.now()
@@ -233,7 +235,7 @@ async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
 async def test_a_token_that_may_only_read_orders_nothing() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        tokens = server.world.state.tokens
+        tokens = server.harness.state.tokens
         ((id, token),) = tokens.items()
         tokens.put(id, attrs.evolve(token, scope=(Scope.READ,)))
         response, problem = await client.order("www.example.com")
@@ -384,12 +386,12 @@ async def test_a_csr_must_have_the_names_of_its_order() -> None:
             response, problem = await client.post(order["finalize"], {"csr": csr})
             assert response.status_code == 400
             assert problem_type(problem) in {"badCSR", "malformed"}
-        assert not server.world.ca.placed
+        assert not server.harness.ca.placed
 
 
 async def test_a_key_that_the_ca_is_known_to_refuse_is_refused_with_its_csr() -> None:
     async with open_acme_test_server() as server:
-        server.world.ca.said = IssuerMetadata(caa_identities=("letsencrypt.org",))
+        server.harness.ca.said = IssuerMetadata(caa_identities=("letsencrypt.org",))
         client = await server.registered()
         _, order = await client.order("www.example.com")
         unsupported_csr = csr_for("www.example.com", key=ec.generate_private_key(ec.SECP521R1()))
@@ -409,10 +411,10 @@ async def test_an_address_as_common_name_is_refused_before_the_ca_does_so(ca: st
     pem = request.sign(generate_private_key(KeyType.EC256), hashes.SHA256()).public_bytes(Encoding.PEM)
     csr = base64.b64encode(pem).decode()
     async with open_acme_test_server() as server:
-        server.world.ca.said = IssuerMetadata(caa_identities=(ca,))
+        server.harness.ca.said = IssuerMetadata(caa_identities=(ca,))
         with pytest.raises(AcmeProblem, match="an IP address as the common name") if refused else nullcontext():
             await server.acme.order_service.check_ca_accepts_csr("test", parse_csr(csr))
-        results = await preflight(server.world).check_request(ALICE, certificate_params(domain="192.0.2.1", csr=csr))
+        results = await preflight(server.harness).check_request(ALICE, certificate_params(domain="192.0.2.1", csr=csr))
         assert (
             any(result.ok is False and "common name" in result.detail for result in results if result.check == "key")
             is refused
@@ -437,7 +439,7 @@ async def test_own_order_limit_applies_unless_certificate_was_never_fetched() ->
         await client.certificate("www.example.com")
         await client.certificate("other.example.com")
         assert (await client.order("www.example.com"))[0].status_code == 201  # no download has been recorded yet
-        await server.world.services.activity.fetches.flush()
+        await server.harness.services.activity.fetches.flush()
         response, problem = await client.order("www.example.com")
         assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
             429,
@@ -461,7 +463,7 @@ async def test_order_waits_for_short_rate_limit(autojump_clock: object) -> None:
 async def test_disabled_acme_server_returns_404_naming_the_setting() -> None:
     async with open_acme_test_server() as server:
         token = await server.token()
-        settings = server.world.services.settings
+        settings = server.harness.services.settings
         settings.apply_config(attrs.evolve(settings.config, acme_server=AcmeServerConfig()))
         key = await server.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
         for response in (await server.http.get("/acme/directory"), key):
@@ -502,7 +504,7 @@ async def test_orders_are_unavailable_while_older_nodes_can_lead(
 ) -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        monkeypatch.setattr(server.world.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
+        monkeypatch.setattr(server.harness.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
         response, problem = await client.order("www.example.com")
         assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
             503,

@@ -25,13 +25,13 @@ async def test_window_follows_plan_and_is_due_after_bulk_operation() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         _, chain = await (await server.registered()).certificate("www.example.com")
         status, record = await get_renewal_info(server, chain)
-        now = server.world.services.clock.now()
+        now = server.harness.services.clock.now()
         start = datetime.fromisoformat(record["suggestedWindow"]["start"])
         assert status == 200
         assert start > now + timedelta(days=50)
 
         clock.at = now = now + timedelta(hours=1)
-        await server.world.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "admin")
+        await server.harness.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "admin")
         _, record = await get_renewal_info(server, chain)
         assert datetime.fromisoformat(record["suggestedWindow"]["end"]) <= now
 
@@ -48,9 +48,11 @@ async def test_revoked_certificate_is_due_immediately(how: str) -> None:
             await client.post("revoke-cert", {"certificate": der(chain)})
         else:
             (id,) = [
-                record.id for _, record in server.world.state.certificates.items() if record.domain == "www.example.com"
+                record.id
+                for _, record in server.harness.state.certificates.items()
+                if record.domain == "www.example.com"
             ]
-            await server.world.removal.delete(id, revoke=True)
+            await server.harness.removal.delete(id, revoke=True)
         status, record = await get_renewal_info(server, chain)
         assert (status, datetime.fromisoformat(record["suggestedWindow"]["end"]) <= clock.at) == (200, True)
         assert datetime.fromisoformat((await get_renewal_info(server, other))[1]["suggestedWindow"]["start"]) > clock.at
@@ -66,8 +68,8 @@ async def test_a_deleted_certificate_that_is_still_valid_keeps_its_window() -> N
         clock.at += timedelta(days=20)
         _, second = await client.certificate("www.example.com")
         before = [await get_renewal_info(server, pem) for pem in (first, second)]
-        (id,) = [record.id for _, record in server.world.state.certificates.items()]
-        await server.world.removal.delete(id, revoke=False)
+        (id,) = [record.id for _, record in server.harness.state.certificates.items()]
+        await server.harness.removal.delete(id, revoke=False)
         assert [await get_renewal_info(server, pem) for pem in (first, second)] == before
         assert [status for status, _ in before] == [200, 200]
         clock.at += timedelta(days=71)
@@ -76,7 +78,7 @@ async def test_a_deleted_certificate_that_is_still_valid_keeps_its_window() -> N
 
 async def test_same_serial_at_two_cas_has_separate_windows() -> None:
     async with open_acme_test_server(fallback={"other": (other := MemoryCa())}) as server:
-        server.world.ca.next_serial = other.next_serial = lambda: 3
+        server.harness.ca.next_serial = other.next_serial = lambda: 3
         other.lifetime = timedelta(days=30)
         client = await server.registered()
         _, first = await client.certificate("www.example.com")
@@ -103,12 +105,12 @@ async def test_known_serial_number_of_another_ca_gets_no_renewal_information(sta
     async with open_acme_test_server() as server:
         client = await server.registered()
         _, chain = await client.certificate("www.example.com")
-        (record,) = server.world.state.certificates.records()
+        (record,) = server.harness.state.certificates.records()
         if state == "replaced":
-            server.world.ca._key = generate_private_key(KeyType.EC256)  # the CA has rotated its intermediate
+            server.harness.ca._key = generate_private_key(KeyType.EC256)  # the CA has rotated its intermediate
             await client.certificate("www.example.com")
         elif state != "current":
-            await server.world.removal.delete(record.id, revoke=state == "revoked")
+            await server.harness.removal.delete(record.id, revoke=state == "revoked")
 
         serial = compute_ari_certificate_id(chain).partition(".")[2]
         assert (await server.http.get(f"/acme/renewal-info/AAAAAAAAAAAAAAAAAAAAAAAAAAA.{serial}")).status_code == 404

@@ -66,7 +66,7 @@ async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key
 
 async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
     async with open_acme_test_server(fallback={"other": (other := MemoryCa())}) as server:
-        server.world.ca.next_serial = other.next_serial = lambda: 3
+        server.harness.ca.next_serial = other.next_serial = lambda: 3
         client = await server.registered()
         _, first = await client.certificate(WWW)
         await client.certificate("mail.example.com", issuer="other")
@@ -91,7 +91,7 @@ async def test_revoking_current_certificate_promotes_other_hosts_certificate() -
 @pytest.mark.parametrize("with_replaces", [False, True])
 async def test_replaced_certificate_is_not_promoted_after_revocation(with_replaces: bool) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
-        server.world.ca.now = clock.now
+        server.harness.ca.now = clock.now
         client = await server.registered()
         headers = await bearer(server, duration="90d")
         _, old = await client.certificate(WWW)
@@ -129,7 +129,7 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
         key = generate_private_key(KeyType.EC256)
         _, chain = await client.certificate(WWW, csr=csr_for(WWW, key=key))
         if record_change == "deleted":
-            ((_, record),) = server.world.state.certificates.items()
+            ((_, record),) = server.harness.state.certificates.items()
             assert (await server.http.delete(f"/api/v1/certificate/{record.name}", headers=headers)).status_code == 204
         elif record_change == "twelve renewals":
             for _ in range(12):
@@ -137,11 +137,11 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
         else:
             names = [WWW, "a.example.com"] if record_change == "more names" else ["b.example.com"]
             await client.certificate(*names, replaces=ari_id_of(chain))
-            assert len(server.world.state.certificates) == (1 if WWW in names else 2)
+            assert len(server.harness.state.certificates) == (1 if WWW in names else 2)
         clock.at += later
         server.acme.orders.remove_expired_orders()
         assert await revoke(client, chain, key=key if by_key else None, reason=1) == (200, "")
-        assert len(server.world.ca.revoked) == 1
+        assert len(server.harness.ca.revoked) == 1
         assert list_validity_at_ca(server, chain) == [False]
 
 
@@ -150,11 +150,11 @@ async def test_already_revoked_follows_the_ca() -> None:
         client = await server.registered()
         headers = await bearer(server)
         _, by_owner = await client.certificate(WWW)
-        ((_, record),) = server.world.state.certificates.items()
+        ((_, record),) = server.harness.state.certificates.items()
         await server.http.delete(f"/api/v1/certificate/{record.name}?revoke=true", headers=headers)
         assert await revoke(client, by_owner) == (400, "alreadyRevoked")
         _, by_ca = await client.certificate(WWW)
-        server.world.ca.revoked.append((by_ca, 1))  # revoked at the CA without this server's knowledge
+        server.harness.ca.revoked.append((by_ca, 1))  # revoked at the CA without this server's knowledge
         assert await revoke(client, by_ca) == (400, "alreadyRevoked")
         clock.at += timedelta(days=8)
         server.acme.orders.remove_expired_orders()
@@ -180,7 +180,7 @@ async def test_revocation_covers_versions_beyond_storage_retention() -> None:
         done = await server.http.delete(f"/api/v1/certificate/test/{WWW}?revoke=true", headers=headers)
         assert (done.status_code, "Still-Valid" in done.headers) == (204, False)
         assert list_validity_at_ca(server, *chains) == [False] * 13
-        assert await server.world.storage.list("certificates/.acme-manager/unrevoked") == []
+        assert await server.harness.storage.list("certificates/.acme-manager/unrevoked") == []
 
 
 async def test_an_equal_update_writes_nothing() -> None:
@@ -189,13 +189,13 @@ async def test_an_equal_update_writes_nothing() -> None:
         payload = {"domain": WWW, "issuer": "test", "labels": "team=web"}
         await server.http.post("/api/v1/certificate", json=payload, headers=headers)
         key = f"certificates/alice/test/{WWW}"
-        before = await server.world.storage.list_versions(key)
+        before = await server.harness.storage.list_versions(key)
         tags = {
             (await server.http.put("/api/v1/certificate", json=payload, headers=headers)).headers["ETag"] for _ in "12"
         }
-        assert (len(tags), await server.world.storage.list_versions(key)) == (1, before)
+        assert (len(tags), await server.harness.storage.list_versions(key)) == (1, before)
         await server.http.put("/api/v1/certificate", json={**payload, "labels": "team=shop"}, headers=headers)
-        assert len(await server.world.storage.list_versions(key)) == len(before) + 1
+        assert len(await server.harness.storage.list_versions(key)) == len(before) + 1
 
 
 @attrs.frozen(kw_only=True)
@@ -217,7 +217,7 @@ class Case:
 )
 async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
     async with open_acme_test_server() as server:
-        services = server.world.services
+        services = server.harness.services
         headers = await bearer(server)
         key = generate_private_key(KeyType.EC256)
         client = await server.registered()
@@ -236,7 +236,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             old, new = [(await issued.get_json())["cert"] for issued in responses]
             if case.made == "server":
                 key = load_pem_private_key((await responses[1].get_json())["private_key"].encode(), None)
-        async with run_in_background(lambda: server.world.audit(1)):
+        async with run_in_background(lambda: server.harness.audit(1)):
             assert await revoke(reader, new, key=key, reason=0) == (200, "")
             (entry, *_) = (await (await server.http.get("/api/v1/audit", headers=headers)).get_json())["entries"]
         assert list_validity_at_ca(server, old, new) == [True, False]
@@ -280,7 +280,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             await server.http.post("/api/v1/certificate/renew", json=payload, headers=headers)
         (record,) = await listed(server, headers)
         assert "revoked_at" not in record
-        assert server.world.ca.has_revoked(old) is False
+        assert server.harness.ca.has_revoked(old) is False
 
 
 async def test_compromised_key_is_rejected_in_new_orders() -> None:
@@ -301,7 +301,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         _, rsa = await client.certificate(WWW)
         _, ecdsa = await client.certificate(WWW)
         clock.at += timedelta(minutes=1)
-        operations = server.world.operations
+        operations = server.harness.operations
         id = await replace_all(server, "superseded")
         with capture_logs() as logs:
             _, new = await client.certificate(WWW, replaces=ari_id_of(ecdsa))
@@ -314,7 +314,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         (remaining,) = progress.failures
         assert "has not confirmed the replacement" in remaining.error
         # An administrator's decision.
-        await server.world.removal.revoke_replaced_versions(CertificateId.from_key(remaining.key))
+        await server.harness.removal.revoke_replaced_versions(CertificateId.from_key(remaining.key))
         assert list_validity_at_ca(server, rsa, ecdsa, new) == [False, False, True]
 
 
@@ -327,7 +327,7 @@ async def test_key_compromise_revokes_current_certificate_without_replaces() -> 
         id = await replace_all(server, "keyCompromise")
         _, new = await client.certificate(WWW)
         assert list_validity_at_ca(server, rsa, ecdsa, new) == [True, False, True]
-        assert (await server.world.operations.get_progress(server.world.operations.get_operation(id))).spared == 1
+        assert (await server.harness.operations.get_progress(server.harness.operations.get_operation(id))).spared == 1
 
 
 async def test_bulk_revocation_revokes_all_versions() -> None:
@@ -336,7 +336,7 @@ async def test_bulk_revocation_revokes_all_versions() -> None:
         chains = [(await client.certificate(WWW))[1] for _ in range(12)]
         clock.at += timedelta(minutes=1)
         payload = OperationParams(all=True)
-        await server.world.operations.start_operation(BulkOperationKind.REVOKE, payload, "a test")
+        await server.harness.operations.start_operation(BulkOperationKind.REVOKE, payload, "a test")
         _, new = await client.certificate(WWW)  # before the operation reaches the certificate
         assert list_validity_at_ca(server, *chains, new) == [False] * 12 + [True]
 

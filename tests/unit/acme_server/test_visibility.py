@@ -24,7 +24,7 @@ async def test_certificate_records_its_acme_client(
         client.http = Program(server.http)
         await client.register(await server.eab(await server.token()))
         await client.certificate("www.example.com")
-        services = server.world.services
+        services = server.harness.services
         account = client.account.rpartition("/")[2]
         catalogue = services.catalogue.certificates
         with catalogue.watch_state():
@@ -46,8 +46,8 @@ async def test_certificate_records_its_acme_client(
 async def test_a_client_that_registers_again_at_each_start_has_one_certificate() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
-        services = server.world.services
-        certificates = server.world.state.certificates
+        services = server.harness.services
+        certificates = server.harness.state.certificates
         eab = await server.eab(await server.token())
 
         async def start(after: timedelta, program: object = None) -> Client:
@@ -64,7 +64,7 @@ async def test_a_client_that_registers_again_at_each_start_has_one_certificate()
         latest = await start(timedelta(days=1))
         ((_, record),) = certificates.items()
         assert (record.renewal_count, record.acme_account) == (2, latest.account.rpartition("/")[2])
-        assert [bool(request.replaces) for request in server.world.ca.requests] == [False, True, True]
+        assert [bool(request.replaces) for request in server.harness.ca.requests] == [False, True, True]
 
         await first.certificate("www.example.com")  # it was another client after all
         await latest.certificate("www.example.com")
@@ -83,15 +83,15 @@ async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
             client.http = program
             await client.register(eab)
             await client.certificate("www.example.com")
-            await server.world.services.activity.fetches.flush()
-        assert len(server.world.state.certificates) == 3
+            await server.harness.services.activity.fetches.flush()
+        assert len(server.harness.state.certificates) == 3
 
 
 @pytest.mark.parametrize("apart_by", ["address", "token"])
 async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str) -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
-        certificates = server.world.state.certificates
+        certificates = server.harness.state.certificates
         tokens = [await server.token(), await server.token()]
         for host in (0, 0, 1):  # the first one has lost its account
             clock.at += timedelta(days=1)
@@ -99,12 +99,12 @@ async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str)
             client.http = Program(server.http, host=f"10.1.0.{host}" if apart_by == "address" else "")
             await client.register(await server.eab(tokens[host if apart_by == "token" else 0]))
             await client.certificate("www.example.com")
-            await server.world.services.activity.fetches.flush()
+            await server.harness.services.activity.fetches.flush()
         assert sorted(record.renewal_count for _, record in certificates.items()) == [0, 1]
         fetched = [
             fetch
             for _, certificate in certificates.items()
-            for fetch in server.world.services.activity.fetches.latest_fetches(certificate.id)
+            for fetch in server.harness.services.activity.fetches.latest_fetches(certificate.id)
         ]
         addresses = {fetch.address.partition(" via ")[0] for fetch in fetched}
         assert addresses == ({"10.1.0.0", "10.1.0.1"} if apart_by == "address" else {""})
@@ -114,9 +114,9 @@ async def test_a_client_that_is_late_is_reported() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
         await (await server.registered()).certificate("www.example.com")
-        catalogue = server.world.services.catalogue.certificates
+        catalogue = server.harness.services.catalogue.certificates
         with catalogue.watch_state():
-            ((_, certificate),) = server.world.state.certificates.items()
+            ((_, certificate),) = server.harness.state.certificates.items()
             entry = await catalogue.get_entry(certificate.id)
             assert entry.plan is not None
             assert entry.timeline is not None
@@ -134,7 +134,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
 async def client_late_metric(server: AcmeTestServer) -> list[int]:
     """Return the value of the `client_late` metric for each certificate of an ACME client."""
     text = b"".join(
-        await server.world.services.catalogue.certificate_metrics.render_metrics(openmetrics=False)
+        await server.harness.services.catalogue.certificate_metrics.render_metrics(openmetrics=False)
     ).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     return [int(line.rpartition(" ")[2]) for line in lines]
@@ -146,16 +146,16 @@ async def test_acme_client_certificate_can_be_labelled_but_not_reissued_by_api()
         client = server.client()
         await client.register(await server.eab(token))
         await client.certificate("www.example.com")
-        world = server.world
-        ((_, before),) = world.state.certificates.items()
+        harness = server.harness
+        ((_, before),) = harness.state.certificates.items()
         same = {"issuer": before.issuer, "domain": before.domain, "name": before.name, "csr": before.csr}
-        await world.certificates.update(token, CertificateParams(**same, labels="team=web"))
-        ((_, after),) = world.state.certificates.items()
+        await harness.certificates.update(token, CertificateParams(**same, labels="team=web"))
+        ((_, after),) = harness.state.certificates.items()
         assert (after.labels, after.acme_account, after.acme_client) == (
             "team=web",
             before.acme_account,
             before.acme_client,
         )
         with pytest.raises(InvalidRequest, match="managed by an ACME client"):
-            await world.certificates.update(token, CertificateParams(**same, days=30))
-        assert len(world.ca.placed) == 1
+            await harness.certificates.update(token, CertificateParams(**same, days=30))
+        assert len(harness.ca.placed) == 1

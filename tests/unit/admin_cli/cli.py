@@ -81,4 +81,4 @@ def list_options(command):
 
 def build_api(cli: Cli) -> Api:
     server = cli.scene.acme_test_server
-    return Api(world=server.world, services=server.world.services, app=server.http.app)
+    return Api(harness=server.harness, services=server.harness.services, app=server.http.app)

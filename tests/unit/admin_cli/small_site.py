@@ -41,4 +41,4 @@ class Site:
         settings.apply_config(attrs.evolve(settings.config, **changes))
 
     def find(self, name=f"test/{DOMAIN}"):
-        return self.api.world.state.certificates.get(f"default/{name}")
+        return self.api.harness.state.certificates.get(f"default/{name}")

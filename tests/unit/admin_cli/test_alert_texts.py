@@ -17,22 +17,24 @@ from tests.unit.services.harness import ALICE, certificate_params
 async def test_csr_command_names_the_certificate_and_reasons_are_sentences() -> None:
     async with open_api() as api, serving(api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
-        api.world.state.publish_certificate(issued("due.example", 80, issuer="imported", imported=True))
+        api.harness.state.publish_certificate(issued("due.example", 80, issuer="imported", imported=True))
         for arguments in (["status"], ["certificate", "show", "due.example"]):
             output = (await run_cli(*arguments, environ=environ)).stdout
             assert "due.example" in output.partition("acme-manager certificate csr")[2].partition(",")[0]
         failing = issued("failing.example", 70, serial="a1", fingerprint="a1")
-        api.world.state.publish_certificate(failing)
+        api.harness.state.publish_certificate(failing)
         failure = RenewalState(leaf="a1", failures=3, error="no such zone", cause="dns")
-        api.world.state.publish_renewal_state(failing.key, failure)
-        api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        api.harness.state.publish_renewal_state(failing.key, failure)
+        api.harness.issuer_health.record_check("test", IssuerUnavailable("no response"))
         assert "no such zone. " in (await run_cli("health", environ=environ)).stdout
 
 
 async def test_alert_about_a_deleted_certificate_prints_the_restore_command() -> None:
     async with open_api() as api, serving(api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
-        certificate = (await api.world.certificates.request(ALICE, certificate_params(domain="gone.test"))).certificate
+        certificate = (
+            await api.harness.certificates.request(ALICE, certificate_params(domain="gone.test"))
+        ).certificate
         await run_cli("certificate", "delete", "gone.test", "--yes", environ=environ)
         installed = InstalledCertificate(
             issuer="test",
@@ -49,10 +51,10 @@ async def test_alert_names_the_owner_of_the_server_certificate_only_among_chosen
     async with open_api() as api, serving(api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
         certificate = replace(issued("server.example", 70, fingerprint="a1"), owner="acme-server", name="api.tls")
-        api.world.state.publish_certificate(certificate)
+        api.harness.state.publish_certificate(certificate)
         failure = RenewalState(leaf="a1", failures=3, error="no such zone", cause="dns")
-        api.world.state.publish_renewal_state(certificate.key, failure)
+        api.harness.state.publish_renewal_state(certificate.key, failure)
         assert "certificate show api.tls\n" in (await run_cli("status", environ=environ)).stdout
         assert "server.example" in (await run_cli("certificate", "show", "api.tls", environ=environ)).stdout
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         assert "certificate show acme-server/api.tls\n" in (await run_cli("status", environ=environ)).stdout

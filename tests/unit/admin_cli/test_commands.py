@@ -61,7 +61,7 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             command = f"certificate update {DOMAIN} --domain x.shop.example"
             assert "admin API key" in await cli.text(command, SHOP, expect=2)
         with case("PEM files"):
-            configure_common(cli.scene.world.services, admin_key_downloads=False)
+            configure_common(cli.scene.harness.services, admin_key_downloads=False)
             assert "private key is not included" in await cli.text("certificate download site")
             assert not (tmp_path / "site.key").exists()
             await cli.confirm("certificate download site", SHOP)
@@ -102,7 +102,7 @@ async def test_administrator_downloads_keys(tmp_path, monkeypatch):
         assert f"{DOMAIN}.key" in await cli.text(f"{download} --dry-run")
         await cli.run(download)
         await cli.run(download, expect=2)  # would overwrite the files
-        assert len(cli.scene.world.audit.recent_entries_for_action("key.download")) == 1
+        assert len(cli.scene.harness.audit.recent_entries_for_action("key.download")) == 1
         key = (tmp_path / f"{DOMAIN}.key").read_bytes()
         leaf, _ = x509.load_pem_x509_certificates((tmp_path / f"{DOMAIN}.crt").read_bytes())
         assert leaf.public_key() == load_pem_private_key(key, None).public_key()
@@ -326,7 +326,7 @@ async def test_earlier_versions_that_the_ca_has_not_revoked_are_not_reported_as_
 
     async with open_cli() as cli:
         await scenes.given_renewal(cli.scene)
-        monkeypatch.setattr(cli.scene.world.ca, "revoke_certificate", refuse)
+        monkeypatch.setattr(cli.scene.harness.ca, "revoke_certificate", refuse)
         output = await cli.text(f"certificate revoke {DOMAIN} --earlier-versions --yes", expect=4)
         assert "1 earlier version is still valid at the CA; the server keeps retrying" in output
         assert "the CA is down" in await cli.text(f"certificate show {DOMAIN}")
@@ -359,13 +359,13 @@ async def test_search_says_what_it_found_and_what_it_could_not_search(monkeypatc
         assert text.splitlines()[1].startswith("earlier")
         await cli.run(text.partition("History: acme-manager ")[2])
         assert "Nothing matches." in await cli.text(f"search {current['serial']}", BLOG)
-        cli.scene.world.storage.down = StorageUnavailable("storage is sealed")
+        cli.scene.harness.storage.down = StorageUnavailable("storage is sealed")
         assert "storage is sealed" in await cli.text(f"search {'ab' * 32}", expect=4)
 
 
 async def test_audit_entry_is_one_line_with_details_on_request():
     async with open_cli() as cli, audited(cli.scene):
-        cli.scene.world.audit.record_action(
+        cli.scene.harness.audit.record_action(
             action="token.create", subject=None, actor="API key", purpose="ben", status=403, error="read-only key"
         )
         _heading, line = (await cli.run("audit list --actor ben")).stdout.splitlines()
@@ -394,7 +394,7 @@ async def test_audit_filters_take_command_words_and_a_last_day():
             ("team.remove", "'team delete'"),
             ("acme_account.approve", "acme-client.approve"),
         ):
-            cli.scene.world.audit.record_action(action=action, subject=None)
+            cli.scene.harness.audit.record_action(action=action, subject=None)
             result = await cli.run(f"audit list --action {words}")
             assert action in result.stdout
             assert "unknown" not in result.stderr

@@ -28,7 +28,7 @@ from acme_manager.config.model import Flags
 from acme_manager.domain.certificates import keys
 from tests.integration.site import case
 from tests.support.admin_cli import run_cli
-from tests.support.program import PATIENCE, free_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.tls import server_files
 from tests.unit.api.socket_server import open_server
 
@@ -289,7 +289,7 @@ async def run_on_terminal(arguments: list[str], environ: dict[str, str], answers
     output = b""
     pending = list(answers.items())
     try:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             with suppress(trio.BrokenResourceError):  # the program has closed the terminal
                 async for data in stream:
                     output += data

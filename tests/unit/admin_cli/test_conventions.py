@@ -23,7 +23,7 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.times import parse_prometheus_duration
 from tests.support.admin_cli import run_cli
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.access import harness as scenes
 from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.admin_cli.cli import SHOP, list_commands, open_cli, work_in_empty_folder  # noqa: F401
@@ -31,7 +31,7 @@ from tests.unit.admin_cli.cli import SHOP, list_commands, open_cli, work_in_empt
 
 @pytest.fixture(autouse=True)
 def wait_for_completions(monkeypatch):
-    monkeypatch.setattr(completion, "_TIMEOUT_SECONDS", PATIENCE)
+    monkeypatch.setattr(completion, "_TIMEOUT_SECONDS", WAIT_TIMEOUT_SECONDS)
 
 
 async def complete(line, **environ):
@@ -173,7 +173,7 @@ async def test_completion_gives_up_on_a_slow_server(monkeypatch):
     released = threading.Event()
 
     def respond_late(*_):
-        released.wait(PATIENCE)
+        released.wait(WAIT_TIMEOUT_SECONDS)
         return ["late"]
 
     monkeypatch.setattr(completion, "_TIMEOUT_SECONDS", 0)

@@ -118,8 +118,8 @@ async def test_dry_run_names_the_objects_and_changes_nothing_even_with_yes(name,
 async def test_dry_run_of_accept_storage_lists_what_storage_lacks(tmp_path):
     with capture_logs():
         async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
-            key = min(scene.world.state.certificates.keys())
-            await scene.world.storage.delete(f"certificates/{key}")
+            key = min(scene.harness.state.certificates.keys())
+            await scene.harness.storage.delete(f"certificates/{key}")
             assert f"Lost: certificate {key}" in await Cli(scene, server.url).text("cluster accept-storage --dry-run")
 
 
@@ -161,7 +161,7 @@ async def test_a_confirmation_does_not_apply_to_a_certificate_that_has_taken_the
                 params = certificate_params(domain="other.shop.example", name="web")
                 await scene.services.certificates.actions.request(scene.plain_token, params)
                 await trio.testing.wait_all_tasks_blocked()
-                await scene.world.base.collections.flush()
+                await scene.harness.base.collections.flush()
                 snapshots.append(scene.snapshot())
 
             def agree_later(*_arguments, **_options):

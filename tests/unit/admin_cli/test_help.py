@@ -17,7 +17,7 @@ from acme_manager.admin_cli.commands.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.admin_cli_reference import describe_command, walk_commands
 from tests.support.admin_cli import run_cli
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 COMMANDS = [describe_command(context) for context in walk_commands()]
 
@@ -106,7 +106,9 @@ def test_certificate_list_loads_no_slow_library():
         "import sys; from acme_manager.admin_cli.main import main; main(['certificate', 'list']); print(*sys.modules)"
     )
     environ = {"ACME_MANAGER_CONFIG_DIR": "/nonexistent"}
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, env=environ, timeout=PATIENCE, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, env=environ, timeout=WAIT_TIMEOUT_SECONDS, check=True
+    )
     modules = set(done.stdout.decode().split())
     assert "acme_manager.admin_cli.commands.certificate" in modules
     assert modules & {"rich", "httpx", "yaml", "cryptography", "urllib.request"} == set()

@@ -114,15 +114,15 @@ async def order_server_certificate(api):
     """Return the DNS challenge that the server chooses for its own certificate."""
     tracker = ManagedServerCertificate(
         purpose="API",
-        state=api.world.state,
+        state=api.harness.state,
         settings=api.services.settings,
-        certificates=api.world.certificates,
+        certificates=api.harness.certificates,
         preflight=api.services.preflight,
         desired_params=lambda: certificate_params(domain=DOMAIN, name="API", dns_challenge="", http_challenge=""),
         install=None,
     )
     await tracker._order_if_needed()
-    return api.world.state.certificates.get("acme-server/API").dns_challenge
+    return api.harness.state.certificates.get("acme-server/API").dns_challenge
 
 
 async def test_cli_warns_about_covered_names_and_still_orders():
@@ -168,7 +168,7 @@ async def test_names_choose_between_acme_and_private_ca(interface):
             return {"server_flag": True}
 
     async with open_site() as site:
-        add_private_ca(site.api.world.base, "lan", ServerRoleEngine())
+        add_private_ca(site.api.harness.base, "lan", ServerRoleEngine())
         await site.request(interface, DOMAIN)
         assert site.find()
         assert "issuer 'lan' is used" in await site.run("certificate request nas.lan --dry-run --days 99999", 4)
@@ -183,7 +183,7 @@ async def test_form_orders_a_name_without_address_only_after_confirmation():
         page = await browser.get("certificate-request")
         page = await browser.submit(page.form("certificate-request"), domain="wwww.example.org")
         await site.api.settle()
-        assert not site.api.world.ca.placed
+        assert not site.api.harness.ca.placed
         assert "neither an A nor an AAAA" in page.id("preflight").text
         assert "The CA would refuse this order" in page.said
         assert (await browser.submit(page.form("certificate-request"), skip_checks="on")).goes_to
@@ -194,7 +194,7 @@ async def test_cli_stops_on_a_terminal_and_warns_a_script(monkeypatch):
         assert "neither an A nor an AAAA" in await site.run("certificate request script.example.org")
         monkeypatch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
         assert "neither an A nor an AAAA" in await site.run("certificate request wwww.example.org", 1)
-        assert len(site.api.world.ca.placed) == 1
+        assert len(site.api.harness.ca.placed) == 1
         await site.run("certificate request wwww.example.org --skip-checks")
         site.api.services.preflight.dns.lookup.failing.add("unknown.example.org")
         await site.run("certificate request unknown.example.org")
@@ -212,11 +212,11 @@ async def test_cli_checks_an_edit_like_a_request(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr("acme_manager.admin_cli.commands.certificate_order.can_prompt", lambda: True)
             assert "--skip-checks" in await site.run(typo, 1)
-            assert len(site.api.world.ca.placed) == 1
+            assert len(site.api.harness.ca.placed) == 1
             await site.run(f"{typo} --skip-checks")
             await site.run(f"certificate update {DOMAIN} --label needs=no-order")
         assert "neither an A nor an AAAA" in await site.run(f"certificate update {DOMAIN} --key-type ec384")
-        assert len(site.api.world.ca.placed) == 3
+        assert len(site.api.harness.ca.placed) == 3
 
 
 async def test_edit_form_and_renewal_test_find_a_name_without_address():
@@ -230,7 +230,7 @@ async def test_edit_form_and_renewal_test_find_a_name_without_address():
         page = await browser.submit((await browser.follow(saved)).form("certificate-renew-check"))
         assert "neither an A nor an AAAA" in page.id("preflight").text
         await site.api.settle()
-        assert len(site.api.world.ca.placed) == 2
+        assert len(site.api.harness.ca.placed) == 2
 
 
 async def test_cli_warns_that_zero_renewal_days_is_no_pause():
@@ -269,7 +269,7 @@ async def test_cli_renames_and_undoes_without_an_order():
         assert not site.find()
         await site.run(output.partition("run: acme-manager ")[2].splitlines()[0])
         assert site.find()
-        assert len(site.api.world.ca.placed) == 1
+        assert len(site.api.harness.ca.placed) == 1
 
 
 async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
@@ -297,7 +297,7 @@ async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
             await site.run(undo)
             assert not site.find().renewal_paused
             for action in ("certificate.pause", "certificate.resume"):
-                entries = site.api.world.audit.recent_entries_for_action(action)
+                entries = site.api.harness.audit.recent_entries_for_action(action)
                 assert [entry.object for entry in entries] == [site.find().key] * 2
 
 
@@ -329,7 +329,7 @@ async def test_edit_form_renames_without_an_order():
         assert "name=web" in (await browser.submit(form, new_name="web", labels="a=b")).goes_to
         assert site.find("web").labels == "a=b"
         assert not site.find()
-        assert len(site.api.world.ca.placed) == 1
+        assert len(site.api.harness.ca.placed) == 1
 
 
 @in_both_interfaces

@@ -104,7 +104,7 @@ async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate
 async def test_untrusted_certificate_is_critical_until_it_is_renewed():
     async with open_cli() as cli:
         await cli.run(REQUEST)
-        state = cli.scene.acme_test_server.world.state
+        state = cli.scene.acme_test_server.harness.state
         renewal = state.get_renewal_state(state.certificates.get(MX.key))
         state.publish_renewal_state(MX.key, replace(renewal, defect="the root 'CN=Old' is retired"))
         details = await cli.json("certificate show shop/mx")
@@ -117,9 +117,9 @@ async def test_untrusted_certificate_is_critical_until_it_is_renewed():
 async def test_expiry_of_the_ca_is_the_time_of_the_outage():
     async with open_cli() as cli:
         await cli.run(REQUEST)
-        world = cli.scene.acme_test_server.world
-        ca_expiry = world.base.clock.now() + timedelta(days=80)
-        world.issuer_health.record_check("test", None, own_end=ca_expiry)
+        harness = cli.scene.acme_test_server.harness
+        ca_expiry = harness.base.clock.now() + timedelta(days=80)
+        harness.issuer_health.record_check("test", None, own_end=ca_expiry)
         health = (await cli.json("certificate show shop/mx"))["health"]
         assert (health["level"], health["outage_at"]) == ("at_risk", format_rfc3339(ca_expiry))
 
@@ -154,7 +154,7 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
 async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affected(event):
     async with open_cli() as cli:
         services = cli.scene.services
-        now = cli.scene.acme_test_server.world.base.clock.now()
+        now = cli.scene.acme_test_server.harness.base.clock.now()
         await cli.run(REQUEST)
         old_serial = build_current_installation(cli, "mx").serial
         await cli.run("certificate renew shop/mx")

@@ -21,7 +21,7 @@ def report_newer_version(cli: Cli) -> None:
 
 async def test_dry_run_changes_nothing():
     async with open_cli() as cli:
-        before = cli.scene.snapshot(), len(cli.scene.world.ca.placed)
+        before = cli.scene.snapshot(), len(cli.scene.harness.ca.placed)
         assert "No check failed" in await cli.text(f"{RENEW} --dry-run")
         report = await cli.json(f"{RENEW} --dry-run", SHOP)
         assert {"issuer", "challenge", "caa", "budget", "version"} <= {
@@ -29,29 +29,29 @@ async def test_dry_run_changes_nothing():
         }
         await cli.run(f"{RENEW} --dry-run --allow-in-use", expect=2)
         await cli.run("certificate renew shop/missing --dry-run", expect=1)
-        assert (cli.scene.snapshot(), len(cli.scene.world.ca.placed)) == before
+        assert (cli.scene.snapshot(), len(cli.scene.harness.ca.placed)) == before
 
 
 async def test_script_needs_allow_in_use_to_drop_a_name():
     async with open_cli() as cli:
         report_newer_version(cli)
-        orders = len(cli.scene.world.ca.placed)
+        orders = len(cli.scene.harness.ca.placed)
         for option, exit_code in (("--dry-run", 4), ("", 1)):
             output = await cli.text(f"{RENEW} {option}", expect=exit_code)
             assert LOST_NAME in output
             assert "web9" in output
-        assert len(cli.scene.world.ca.placed) == orders
+        assert len(cli.scene.harness.ca.placed) == orders
         assert "Renewed" in await cli.text(f"{RENEW} --allow-in-use", SHOP)
 
 
 async def test_advised_option_accepts_another_ca_and_reports_no_removed_names():
     async with open_cli() as cli:
         await cli.run(RENEW)
-        reconfigure(cli.scene.world, "test", ca_dir_url="https://other.test/dir")
+        reconfigure(cli.scene.harness, "test", ca_dir_url="https://other.test/dir")
         assert "--allow-in-use" in (await cli.text(f"{RENEW} --dry-run", expect=4)).partition("Fix for version")[2]
-        orders = len(cli.scene.world.ca.placed)
+        orders = len(cli.scene.harness.ca.placed)
         assert "add --allow-in-use" in await cli.text(RENEW, expect=1)
-        assert len(cli.scene.world.ca.placed) == orders
+        assert len(cli.scene.harness.ca.placed) == orders
         output = await cli.text(f"{RENEW} --allow-in-use")
         assert "another directory URL" in output
         assert "removed" not in output
@@ -72,7 +72,7 @@ async def test_person_is_asked_on_a_terminal(monkeypatch):
     monkeypatch.setattr(click, "confirm", lambda *_, **__: answers.pop(0))
     async with open_cli() as cli:
         await cli.run(RENEW)
-        reconfigure(cli.scene.world, "test", ca_dir_url=STAGING_URL)
+        reconfigure(cli.scene.harness, "test", ca_dir_url=STAGING_URL)
         assert "canceled" in await cli.text(RENEW, expect=1)
         assert "staging" in (await cli.json(RENEW))["ca"]
 
@@ -85,7 +85,7 @@ async def test_older_server_renews_only_without_dry_run():
         views = cli.scene.acme_test_server.http.app.view_functions
         with pytest.MonkeyPatch.context() as patch:
             patch.setitem(views, "renewal_check.check_renewal", refuse)
-            orders = len(cli.scene.world.ca.placed)
+            orders = len(cli.scene.harness.ca.placed)
             assert "upgrade the server" in await cli.text(f"{RENEW} --dry-run", expect=1)
-            assert len(cli.scene.world.ca.placed) == orders
+            assert len(cli.scene.harness.ca.placed) == orders
             assert "Renewed" in await cli.text(RENEW)

@@ -57,9 +57,9 @@ async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_
         await cli.run(REQUEST)
         command = f"certificate revoke shop/mx --deletion-id {compute_deletion_id(deleted.certificate)}"
         await cli.run(f"{command} --dry-run")
-        assert not cli.scene.world.ca.revoked
+        assert not cli.scene.harness.ca.revoked
         await cli.run(f"{command} --yes")
-        assert [cert for cert, _ in cli.scene.world.ca.revoked] == [deleted.cert]
+        assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [deleted.cert]
 
 
 async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():

@@ -11,7 +11,7 @@ import zipfile
 import trio
 
 from acme_manager.admin_cli.single_file import build_from_installation
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.admin_cli.declarative.site import open_site
 
 FILE = b"version: 1\ncertificates: [{owner: web, issuer: test, domain: www.example.com}]\n"
@@ -26,7 +26,7 @@ terminal.print_wrapped_table(["NAME"], [[("\\u65e5\\u672c.example", "red")]])
 
 
 async def run_bare_python(*arguments, **options):
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         command = [sys.executable, "-I", "-S", "-X", "utf8", *arguments]
         return (await trio.run_process(command, capture_stdout=True, **options)).stdout
 

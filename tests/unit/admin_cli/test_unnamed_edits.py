@@ -17,7 +17,7 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.api.harness import open_api
 from tests.unit.api.socket_server import serving
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.services.orders.fallback_ca import second_ca
 from tests.unit.web.browser import administrator
@@ -64,20 +64,20 @@ async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
 
 
 async def test_refused_move_changes_nothing(monkeypatch):
-    async with open_world(fallback={"second": second_ca()}) as world:
+    async with open_harness(fallback={"second": second_ca()}) as harness:
         move = certificate_params(move_to="second")
         with pytest.raises(InvalidRequest, match="only to an update"):
-            await world.certificates.request(ALICE, move)
-        before = (await world.certificates.request(ALICE, certificate_params())).certificate
+            await harness.certificates.request(ALICE, move)
+        before = (await harness.certificates.request(ALICE, certificate_params())).certificate
         with pytest.raises(NameNotAllowed):
-            await world.certificates.update(attrs.evolve(ALICE, issuers=("test",)), move)
+            await harness.certificates.update(attrs.evolve(ALICE, issuers=("test",)), move)
         for issuer in ("missing", "imported", "bare"):
             with pytest.raises(InvalidRequest):
-                await world.certificates.update(ALICE, certificate_params(move_to=issuer))
+                await harness.certificates.update(ALICE, certificate_params(move_to=issuer))
         monkeypatch.setattr(formats, "MOVE_BY_EDIT", formats.NEWEST + 1)
         with pytest.raises(InvalidRequest, match="older release"):
-            await world.certificates.update(ALICE, move)
-        assert world.state.certificates.get(before.key) == before
+            await harness.certificates.update(ALICE, move)
+        assert harness.state.certificates.get(before.key) == before
 
 
 @in_both_interfaces

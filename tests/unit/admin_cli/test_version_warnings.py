@@ -14,9 +14,9 @@ WARNINGS = {"no chain": "chain is incomplete", "missing name": f"does not cover 
 
 def install_faulty_ca(cli: Cli) -> FaultyCa:
     ca = FaultyCa()
-    ca.now = cli.scene.world.ca.now
-    ca.next_serial = cli.scene.world.ca.next_serial
-    reconfigure(cli.scene.world, "test", ca, fallback=())
+    ca.now = cli.scene.harness.ca.now
+    ca.next_serial = cli.scene.harness.ca.next_serial
+    reconfigure(cli.scene.harness, "test", ca, fallback=())
     return ca
 
 

@@ -14,7 +14,7 @@ from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.access.principals import Principal
 from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.harness import open_world, token_params
+from tests.unit.services.harness import open_harness, token_params
 from tests.unit.web.access.helpers import copyable_texts
 from tests.unit.web.browser import administrator
 
@@ -77,7 +77,7 @@ async def test_apply_creates_a_view_token_and_cannot_widen_it():
 
 
 async def test_view_scope_waits_until_all_nodes_are_upgraded(monkeypatch):
-    async with open_world() as world:
-        monkeypatch.setattr(world.tokens, "cluster_supports_format", lambda needed: needed < formats.VIEW_SCOPE)
+    async with open_harness() as harness:
+        monkeypatch.setattr(harness.tokens, "cluster_supports_format", lambda needed: needed < formats.VIEW_SCOPE)
         with pytest.raises(Conflict, match="upgrade all nodes"):
-            await world.tokens.create_token(token_params(scope=("view",)))
+            await harness.tokens.create_token(token_params(scope=("view",)))

@@ -24,7 +24,7 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, services
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -80,7 +80,7 @@ async def test_file_on_a_hanging_drive_blocks_nothing(host: Host, monkeypatch: p
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
     monkeypatch.setattr("acme_manager.agent.verification.verifier._FILES_TIMEOUT_SECONDS", 0.1)
     host.configure(WWW)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         assert (await host.run()).exit_code == OK
         assert host.counted("client_optional_failures_total", task="discovery", reason="timeout") == 1
         os.close(os.open(away, os.O_WRONLY | os.O_NONBLOCK))

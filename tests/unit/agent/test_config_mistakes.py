@@ -17,7 +17,7 @@ from acme_manager.agent.config.load import LastValidConfigCache, wait_until_file
 from acme_manager.agent.run import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.errors import ConfigInvalid
 from acme_manager.util.clock import SystemClock
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -389,7 +389,7 @@ async def test_deletion_waits_until_the_config_has_been_unchanged_for_a_while(
 async def test_a_pipe_is_not_read_twice(host: Host) -> None:
     pipe = host.folder / "pipe"
     os.mkfifo(pipe)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         assert await wait_until_file_settles(pipe, "whatever was read", host.clock)
 
 

@@ -23,7 +23,7 @@ from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.errors import ConfigInvalid
 from acme_manager.sandbox.run import become_subreaper
 from acme_manager.util.systemd import SystemdNotifier
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 from tests.unit.util.fake_systemd import FakeSystemd
 
@@ -55,7 +55,7 @@ def test_failed_run_is_retried_sooner_with_jitter(host: Host, failures: int, max
 
 
 async def until_a_run_was_good(host: Host) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while not host.counted("client_last_run_timestamp_seconds"):  # noqa: ASYNC110 a metric has no event
             await trio.sleep(0.01)
 
@@ -68,7 +68,7 @@ async def test_result_of_the_last_run_is_sent_to_systemd(host: Host, tmp_path: P
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.run_until_stopped)
             messages = systemd.new_messages()
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 while len(messages) < 2:
                     await trio.sleep(0.01)
                     messages += systemd.new_messages()
@@ -129,7 +129,7 @@ async def test_run_failures_are_reported_until_a_run_succeeds(host: Host, monkey
 async def test_signals_trigger_a_run_and_stop_the_service(host: Host) -> None:
     host.configure()
     agent = agent_of(host)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.run_until_stopped)  # returns after the stop signal
             await until_a_run_was_good(host)
@@ -166,7 +166,7 @@ async def test_config_change_triggers_a_run(host: Host, monkeypatch: pytest.Monk
     monkeypatch.setattr("acme_manager.agent.daemon._CONFIG_POLL_INTERVAL_SECONDS", 0.01)
     host.configure()
     agent = agent_of(host)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.watch_config_files)
             number = 0
@@ -185,7 +185,7 @@ async def test_device_password_change_triggers_a_run(host: Host, monkeypatch: py
     host.configure(destinations=[{"name": "nas", "program": "ssh", "env": env}])
     agent = agent_of(host)
     await agent.runner.plan_and_apply()
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.watch_config_files)
             while not agent.wakeup.notify_count:  # the first poll may come after a change
@@ -203,7 +203,7 @@ async def test_a_reload_after_a_change_makes_one_run(host: Host, monkeypatch: py
     )
     host.configure()
     agent = agent_of(host)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.watch_config_files)
             while len(polled_paths) < 2:  # noqa: ASYNC110 a look has no event
@@ -222,7 +222,7 @@ async def test_invalid_config_changes_only_a_metric(host: Host) -> None:
     assert (await host.run()).exit_code == OK
     (host.folder / "client-config.yml").write_text("common: 1")
     agent = agent_of(host, check_config_interval=0.001)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.run_until_stopped)
             while not host.counted("certificate_config_error"):  # noqa: ASYNC110 a metric has no event
@@ -265,7 +265,7 @@ async def test_a_service_opens_vault_once_for_all_runs(host: Host, nursery: trio
 
 async def test_pull_mode_does_not_start_without_certificate_dir(host: Host) -> None:
     host.configure(certificate_deploy=False, certificate_dir=None)
-    with trio.fail_after(PATIENCE), pytest.raises(ConfigInvalid):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS), pytest.raises(ConfigInvalid):
         await run_agent_service(host.runner(pull_only=True, listen_address=""), host.registry)
 
 

@@ -16,7 +16,7 @@ from trio.testing import MockClock
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.metrics import _LISTEN_RETRY_SECONDS, _MAX_CONNECTIONS, serve_metrics
-from tests.support.program import PATIENCE, free_port
+from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.tls import client_context, server_files
 
 
@@ -26,7 +26,7 @@ async def serving(registry: CollectorRegistry | None = None, **flags: Any) -> As
     registry, port = registry or CollectorRegistry(), free_port()
     in_flight = Gauge("in_flight", "Requests", registry=registry)
     given = AgentFlags(listen_address=f"127.0.0.1:{port}", **flags)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve_metrics, given, registry, in_flight)
             await until_it_listens(port)
@@ -54,7 +54,7 @@ async def test_only_metrics_are_served() -> None:
     async with (
         serving() as port,
         httpx.AsyncClient(
-            base_url=f"http://127.0.0.1:{port}", verify=False, trust_env=False, timeout=PATIENCE
+            base_url=f"http://127.0.0.1:{port}", verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
         ) as client,
     ):
         answer = await client.get("/metrics?name[]=up")
@@ -71,7 +71,7 @@ async def test_tls_uses_the_current_certificate_files(tmp_path: Path) -> None:
     files = server_files(tmp_path)
     async with serving(tls_cert_file=str(files.chain), tls_key_file=str(files.key)) as port:
         assert not (await sent(port, b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n")).startswith(b"HTTP")
-        async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             assert "in_flight" in (await client.get(f"https://localhost:{port}/metrics")).text
         renewed = server_files(tmp_path).chain.read_text()
         assert renewed.startswith(await trio.to_thread.run_sync(ssl.get_server_certificate, ("127.0.0.1", port)))
@@ -101,13 +101,16 @@ async def test_silent_client_times_out() -> None:
 async def test_idle_connections_are_evicted_for_new_connections(tmp_path: Path, tls: bool) -> None:
     files = server_files(tmp_path)
     flags = {"tls_cert_file": str(files.chain), "tls_key_file": str(files.key)} if tls else {}
-    async with serving(http_read_header_timeout=10 * PATIENCE, **flags) as port, AsyncExitStack() as left_open:
+    async with (
+        serving(http_read_header_timeout=10 * WAIT_TIMEOUT_SECONDS, **flags) as port,
+        AsyncExitStack() as left_open,
+    ):
         first, *_others = [
             await left_open.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port))
             for _ in range(_MAX_CONNECTIONS)
         ]
         url = f"{'https' if tls else 'http'}://localhost:{port}/metrics"
-        async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=PATIENCE) as client:
+        async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
             assert (await client.get(url)).status_code == 200
             assert await first.receive_some() == b""
             assert (await client.get(url)).status_code == 200
@@ -121,7 +124,7 @@ async def test_failing_collector_stops_neither_server_nor_agent() -> None:
     async with (
         serving(Broken()) as port,
         httpx.AsyncClient(
-            base_url=f"http://127.0.0.1:{port}", verify=False, trust_env=False, timeout=PATIENCE
+            base_url=f"http://127.0.0.1:{port}", verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
         ) as client,
     ):
         assert (await client.get("/metrics")).status_code == 500
@@ -135,7 +138,7 @@ async def test_address_in_use_is_reported_and_retried(
     port = taken.socket.getsockname()[1]
     registry = CollectorRegistry()
     in_flight = Gauge("in_flight", "Requests", registry=registry)
-    with trio.fail_after(_LISTEN_RETRY_SECONDS + PATIENCE):
+    with trio.fail_after(_LISTEN_RETRY_SECONDS + WAIT_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve_metrics, AgentFlags(listen_address=f"127.0.0.1:{port}"), registry, in_flight)
             while "endpoint can't be started" not in capsys.readouterr().out:  # noqa: ASYNC110 a log has no events

@@ -17,7 +17,7 @@ from acme_manager.agent.tables import build_status_row, print_certificate_table
 from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -168,7 +168,7 @@ async def test_reload_of_a_web_server_wakes_the_agent(host: Host, monkeypatch):
     )
     monkeypatch.setattr(verifier, "_CHANGE_POLL_INTERVAL_SECONDS", 0)
     await runner.plan_and_apply()
-    with trio.fail_after(PATIENCE), trio.CancelScope() as woken:
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS), trio.CancelScope() as woken:
         await runner.verifier.monitor_web_servers(woken.cancel)
     assert woken.cancelled_caught
 

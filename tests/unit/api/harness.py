@@ -18,14 +18,14 @@ from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, open
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.services.wiring import Services
 from tests.fakes.site import build_site
-from tests.unit.services.harness import World, open_world
+from tests.unit.services.harness import Harness, open_harness
 
 ADMIN = {"X-API-Key": "admin"}
 
 
 @attrs.frozen(kw_only=True)
 class Api:
-    world: World
+    harness: Harness
     services: Services
     app: QuartTrio
 
@@ -37,13 +37,13 @@ class Api:
         """Headers of a caller whose token has these scopes, or all of them."""
         id = f"t-{username}-{'-'.join(scopes)}".replace(":", "")
         token = Token(id=id, token_hash=hash_secret("s"), username=username, scope=scopes or COMBINABLE_SCOPES, **facts)
-        self.world.state.tokens.put(id, token)
+        self.harness.state.tokens.put(id, token)
         return {"Authorization": f"Bearer {encode_bearer_token(id, 's')}"}
 
     async def settle(self) -> None:
         """Wait until all jobs have ended."""
         await trio.testing.wait_all_tasks_blocked()
-        assert self.world.jobs.running_keys() == []
+        assert self.harness.jobs.running_keys() == []
 
     def served(self, name: str, **labels: str) -> float | None:
         """The value of one metric."""
@@ -65,13 +65,13 @@ async def open_api(
     replaced: Mapping[str, Any] | None = None,
     tls: ServerTlsManager | None = None,
     waits: ForwardingTimeouts | None = None,
-    **world: Any,
+    **harness: Any,
 ) -> AsyncIterator[Api]:
     """Open the API on an in-memory node.
 
     `replaced` overrides services by path, such as `access.tokens`. `tls` configures the connections to other nodes.
     """
-    async with open_world(**world) as opened:
+    async with open_harness(**harness) as opened:
         services = opened.services
         for path, service in {"instance_id": "node-1", **(replaced or {})}.items():
             services = _replace_attribute(services, path, service)
@@ -94,4 +94,4 @@ async def open_api(
                 services.activity.signals.subscribed(),
                 services.catalogue.certificates.watch_state(),
             ):
-                yield Api(world=opened, services=services, app=app)
+                yield Api(harness=opened, services=services, app=app)

@@ -29,7 +29,7 @@ async def open_filled() -> AsyncIterator[Server]:
     async with open_server(clock=clock) as server:
         for name in ("a", "b", "c"):
             params = CertificateParams(domain=f"{name}.example", issuer="test")
-            await server.api.world.certificates.request(ALICE, params)
+            await server.api.harness.certificates.request(ALICE, params)
         clock.at += timedelta(hours=1)
         yield server
 

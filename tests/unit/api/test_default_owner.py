@@ -33,7 +33,7 @@ async def get_default_owner(api: Api, headers: dict[str, str] = ADMIN) -> str:
 @pytest.mark.parametrize("owner", ["default", "shop"])
 async def test_omitted_owner_is_default_or_only_owner(owner: str) -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(Certificate(owner=SERVER_OWNER, issuer="test", domain="acme.example.com"))
+        api.harness.state.publish_certificate(Certificate(owner=SERVER_OWNER, issuer="test", domain="acme.example.com"))
         if owner != "default":
             api.token(Scope.READ, username=owner)
         assert await get_default_owner(api) == owner
@@ -70,6 +70,6 @@ async def test_misplaced_owner_does_not_select_default_owner() -> None:
 
 async def test_starting_node_has_no_default_owner() -> None:
     async with open_api() as api:
-        api.world.state.loaded = trio.Event()
+        api.harness.state.loaded = trio.Event()
         assert await get_default_owner(api) == ""
         assert (await post(api, "certificate/check", CERTIFICATE))[0] == 503

@@ -92,7 +92,7 @@ async def test_a_valid_write_with_a_field_that_it_would_ignore_changes_nothing(r
 
 async def test_parameters_that_change_no_meaning_are_accepted():
     async with open_api() as api:
-        certificate = (await api.world.certificates.request(ALICE, certificate_params())).certificate
+        certificate = (await api.harness.certificates.request(ALICE, certificate_params())).certificate
         path = f"/api/v1/certificate/{certificate.issuer}/{certificate.domain}?owner=alice"
         assert not await is_refused(api, "POST", "/api/v1/certificate/renew?owner=alice&unknown=1")
         assert await is_refused(api, "POST", "/api/v1/operations/revoke?owner=shop")

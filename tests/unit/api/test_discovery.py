@@ -51,14 +51,14 @@ async def test_uploaded_file_stays_until_it_expires_and_is_found_by_its_expiry()
     async with open_monitor() as node:
         await node.send("POST", "discovery/import", {"text": issue_chain(end=NOW + timedelta(days=190))})
         node.api.services.clock.at += timedelta(days=180)
-        await node.api.world.base.collections.clean_up()
+        await node.api.harness.base.collections.clean_up()
         admin = await administrator(node.api)
         for days, count in ((7, 0), (14, 1)):
             assert len(await node.send("GET", f"discovery?expires_within={days}")) == count
             assert ("shop.example.test" in (await admin.get(f"findings?expires_within={days}")).text) == bool(count)
         assert "shop.example.test" in (await admin.get("findings?expires_within=&owner=")).text
         node.api.services.clock.at += timedelta(days=11)
-        await node.api.world.base.collections.clean_up()
+        await node.api.harness.base.collections.clean_up()
         assert not await node.send("GET", "discovery")
 
 
@@ -82,7 +82,7 @@ async def test_assigned_owner_gets_the_alerts_of_a_renewal_but_cannot_delete_the
         assert await node.list_notified_alerts("bob")
         await node.send("DELETE", path, headers=bob, status=403)
         await node.send("DELETE", path, headers=scanner, status=204)
-    async with open_monitor(storage=node.api.world.storage) as restarted:
+    async with open_monitor(storage=node.api.harness.storage) as restarted:
         assert not await restarted.send("GET", "discovery")
 
 
@@ -90,5 +90,5 @@ async def test_acknowledged_upload_survives_a_crash() -> None:
     async with open_monitor() as node:
         upload = {"text": LEAF.public_bytes(Encoding.PEM).decode()}
         await node.send("POST", "discovery/import", upload)
-    async with open_monitor(storage=node.api.world.storage) as restarted:
+    async with open_monitor(storage=node.api.harness.storage) as restarted:
         assert len(await restarted.send("GET", "discovery")) == 1

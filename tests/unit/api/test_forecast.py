@@ -53,7 +53,7 @@ async def test_hanging_renewal_does_not_hide_expiry_and_invalid_date_is_not_expi
     store_certificates(api, issued(SHOP, age=91))
     began = (NOW - DAY / 48).isoformat()
     record = json.dumps([{"began": began, "outcome": "running", "reason": "due", "steps": []}]).encode()
-    api.world.cluster.put(f"attempt/alice/test/{SHOP}", record)
+    api.harness.cluster.put(f"attempt/alice/test/{SHOP}", record)
     assert (await forecast(api))["until"] == await read_days_until_outage(api) == -1
 
 
@@ -72,7 +72,7 @@ async def test_intentionally_late_renewal_raises_no_alert(api: Api) -> None:
 async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
     api: Api,
 ) -> None:
-    api.world.issuer_health.record_check("test", IssuerUnavailable("it does not answer"))
+    api.harness.issuer_health.record_check("test", IssuerUnavailable("it does not answer"))
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
     assert result["reason"] == "Issuer test is unavailable"
@@ -80,7 +80,7 @@ async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
     issuers = api.services.settings.config.issuers
     both = {"test": attrs.evolve(issuers["test"], fallback=("other",)), "other": issuers["test"]}
     api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=both))
-    api.world.issuer_health.record_check("other", None)
+    api.harness.issuer_health.record_check("other", None)
     assert "until" not in await forecast(api)
 
 
@@ -100,10 +100,10 @@ async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(
 
 async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api) -> None:
     store_certificates(api, issued(SHOP, profile="classic", dns_challenge="route53"))
-    api.world.issuer_health.record_check("test", None, withdrawn={"classic": 1})
+    api.harness.issuer_health.record_check("test", None, withdrawn={"classic": 1})
     result = await forecast(api)
     assert (result["until"], result["reason"]) == (60, "Renewals at issuer test will fail")
-    api.world.issuer_health.record_check("test", None)
+    api.harness.issuer_health.record_check("test", None)
     dependencies = api.services.health.dependencies
     for part, certificate in (("dns route53", SHOP), ("dns other", None), ("plugin approval", SHOP)):
         failures: dict[str, str | None] = {part: "it can't be run"}
@@ -122,9 +122,9 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
     times = {"expires": format_go_time(NOW + 3 * DAY), "renewal_date": format_go_time(NOW + DAY)}
     store_certificates(api, issued("short.example", age=3, days=6, **times))
     for days, until in ((2, None), (4, 3)):
-        pause_new_orders(api.world.budgets, "test", days * DAY.total_seconds())
+        pause_new_orders(api.harness.budgets, "test", days * DAY.total_seconds())
         assert (await forecast(api)).get("until") == until
-    pause_new_orders(api.world.budgets, "test", 0)
+    pause_new_orders(api.harness.budgets, "test", 0)
     assert "until" not in await forecast(api)
     with (
         pytest.raises(IssuerUnavailable),
@@ -161,7 +161,7 @@ async def test_long_rate_limit_wait_is_forecast_for_each_affected_owner(api: Api
 
 
 async def test_failing_renewal_forecasts_expiry_and_revocation_is_immediate(api: Api) -> None:
-    api.world.state.renewals.put(f"alice/test/{MAIL}", RenewalState(leaf=MAIL, failures=1, error="no", cause="dns"))
+    api.harness.state.renewals.put(f"alice/test/{MAIL}", RenewalState(leaf=MAIL, failures=1, error="no", cause="dns"))
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (80, MAIL)
     assert "no" in result["reason"]
@@ -196,7 +196,7 @@ async def test_host_offline_for_a_day_is_assumed_to_miss_renewal(api: Api, clock
 async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     end = format_go_time(NOW + 25 * DAY)
     client = api.token(expires=end)
-    (token,) = (candidate for _, candidate in api.world.state.tokens.items())
+    (token,) = (candidate for _, candidate in api.harness.state.tokens.items())
     assert "until" not in await forecast(api)
     certificate_id = issued(SHOP).id
     api.services.activity.fetches.record_fetch(
@@ -218,13 +218,13 @@ async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     assert f"a downloaded copy of {SHOP} will expire" in page.id("status").text
     assert "Client token expires" in page.text
     renewed = attrs.evolve(token, renewal=TokenRenewalState(until=format_go_time(NOW + 700 * DAY), key="k"))
-    api.world.state.tokens.put(token.id, renewed)
+    api.harness.state.tokens.put(token.id, renewed)
     assert "until" not in await forecast(api)
 
 
 async def test_owner_forecast_covers_own_certificates_and_metric_covers_all(api: Api) -> None:
     store_certificates(api, issued("old.example", age=88, owner="bob"))
-    api.world.state.renewals.put("bob/test/old.example", RenewalState(leaf="old.example", failures=3, cause="dns"))
+    api.harness.state.renewals.put("bob/test/old.example", RenewalState(leaf="old.example", failures=3, cause="dns"))
     assert (await forecast(api))["until"] == 2
     assert "until" not in await forecast(api, api.token())
     assert await read_days_until_outage(api) == 2

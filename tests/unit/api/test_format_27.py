@@ -72,12 +72,12 @@ async def test_fields_of_format_28_are_stored_only_after_the_upgrade(data_format
         await send(api, "PUT /team/pay", 204, {"issuers": ["ca"]})
         await send(api, "POST /token", 201, {"username": "pay", "scope": ["read"], "issuers": ["ca"]})
         await send(api, "POST /certificate?owner=shop", 201, {"issuer": "test", "domain": "new.example.com"})
-        await api.world.base.collections.flush()
+        await api.harness.base.collections.flush()
 
         assert not await can_host_read(api, "www")
         assert await can_host_read(api, "front") == (data_format > 27)
-        storage = api.world.storage
-        paths = [*await storage.list(api.world.base.certificate_prefix), *await storage.list("tokens")]
+        storage = api.harness.storage
+        paths = [*await storage.list(api.harness.base.certificate_prefix), *await storage.list("tokens")]
         stored_text = json.dumps([(await storage.get(path)).value for path in paths])
         new_fields = FIELDS_OF_FORMAT_28.intersection(re.findall(r'(\w+)\\*":', stored_text))
         if data_format == 27:

@@ -226,10 +226,10 @@ class Client:
 
 def with_issuer(api: Api, name: str) -> None:
     """Configure a single dns-01 issuer with this name, and only its DNS provider."""
-    settings, issuers = api.services.settings, api.world.base.issuers
+    settings, issuers = api.services.settings, api.harness.base.issuers
     config = attrs.evolve(settings.issuers["test"], name=name, http_challenge="", dns_challenge="memory")
     settings.apply_config(attrs.evolve(settings.config, issuers={name: config}))
-    issuers.replace_all({name: ConfiguredIssuer(config, api.world.ca)})
+    issuers.replace_all({name: ConfiguredIssuer(config, api.harness.ca)})
     original_solver, others = issuers._dns_solver, unreachable_dns()
     issuers._dns_solver = lambda provider, owner: (
         original_solver(provider, owner) if provider == "memory" else others.create_solver(provider, owner)

@@ -46,8 +46,8 @@ async def test_secrets_are_write_only_and_never_follow_a_changed_address():
         audit = repr(await entries(api))
         for text in ("issuer.change", "none → Public", "owners: +shop", "issuer.delete", "dns_credentials.delete"):
             assert text in audit
-        assert SECRET not in repr((log, audit, list(api.world.base.ring.items(""))))
-        *history, _ = await api.world.storage.list_versions(RECORD_PATH)
+        assert SECRET not in repr((log, audit, list(api.harness.base.ring.items(""))))
+        *history, _ = await api.harness.storage.list_versions(RECORD_PATH)
         assert {version.destroyed for version in history} == {True}
 
 
@@ -64,7 +64,7 @@ async def test_transfer_needs_dns_credentials_for_the_new_owner(domain):
         api.token(username="bob")
         await send(api, "PUT /dns/credentials/zone", 201, DNS | {"owners": ["alice"]})
         await send(api, "PUT /issuers/ca", 201, CA)
-        await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain=domain, name="web"))
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", domain=domain, name="web"))
         transfer = {"id": "alice/web", "new_id": "bob/web"}
         assert "may not use the DNS credentials" in await send(api, "POST /certificate/rename", 400, transfer)
         await send(api, "PUT /dns/credentials/zone", 200, DNS | {"owners": ["alice", "bob"]})
@@ -103,7 +103,7 @@ async def test_invalid_entries_are_refused():
         for line_break in ("\n", ""):  # a browser removes line breaks from a password field
             fields = FIELDS | {"RFC2136_TSIG_SECRET": f'key "acme" {{{line_break} secret "{SECRET}"; }};'}
             assert "BIND key file" in await send(api, "PUT /dns/credentials/zone", 400, DNS | {"fields": fields})
-        assert (await api.world.storage.get(RECORD_PATH)).value is None
+        assert (await api.harness.storage.get(RECORD_PATH)).value is None
 
 
 async def test_file_entries_are_read_only_and_override_stored_entries():
@@ -128,10 +128,10 @@ async def test_file_entries_are_read_only_and_override_stored_entries():
 async def test_nothing_is_stored_while_versions_mix_and_nothing_is_used_if_restricted_to_the_file(monkeypatch):
     async with open_api() as api:
         await send(api, "PUT /issuers/ca", 201, CA)
-        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: formats.STORED_ISSUERS - 1)
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.STORED_ISSUERS - 1)
         assert "older release" in await send(api, "PUT /issuers/other", 409, CA)
         assert "older release" in await send(api, "PUT /dns/credentials/zone", 409, DNS)
-    async with open_api(storage=api.world.storage, common=CommonConfig(issuers_from_file_only=True)) as api:
+    async with open_api(storage=api.harness.storage, common=CommonConfig(issuers_from_file_only=True)) as api:
         await send(api, "GET /issuers/ca", 404)
         assert "issuers_from_file_only" in await send(api, "PUT /dns/credentials/zone", 409, DNS)
         await send(api, "DELETE /issuers/ca", 204)
@@ -157,7 +157,7 @@ async def test_entries_in_use_are_deleted_only_by_force():
         await send(api, "PUT /dns/credentials/zone", 201, DNS)
         await send(api, "PUT /dns/credentials/unused", 201, DNS | {"zones": ["example.org"]})
         await send(api, "PUT /issuers/ca", 201, CA)
-        await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain="www.example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", domain="www.example.com"))
         question = {"action": "delete", "issuers": ["ca"], "dns_credentials": ["zone", "unused", "missing"]}
         impacts = (await send(api, "POST /impact", 200, question))["impacts"]
         assert [impact["in_use"] for impact in impacts] == [True, True, False, False]
@@ -177,8 +177,8 @@ async def test_acme_client_needs_the_target_and_the_source_of_a_move():
     async with open_api() as api:
         for name in ("source", "target"):
             await send(api, f"PUT /issuers/{name}", 201, CA)
-        await api.world.certificates.request(ALICE, certificate_params(issuer="source", name="web"))
-        state = api.world.state
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="source", name="web"))
+        state = api.harness.state
         certificate = replace(state.certificates.get("alice/web"), acme_account="certbot")
         state.publish_certificate(certificate)
         await send(api, "POST /operations/move", 202, {"issuers": ["source"], "to": "target"})
@@ -205,7 +205,7 @@ async def test_new_challenge_of_an_issuer_warns_about_renewals(challenge, is_at_
         await send(api, "PUT /dns/credentials/other-zone", 201, DNS | {"zones": ["example.org"]})
         await send(api, "PUT /issuers/ca", 201, CA)
         params = certificate_params(issuer="ca", domain="*.a.example.com", name="web")
-        await api.world.certificates.request(ALICE, params)
+        await api.harness.certificates.request(ALICE, params)
         plan = await send(api, "POST /declarations/check", 200, {"issuers": [CA | challenge | {"name": "ca"}]})
         saved = await send(api, "PUT /issuers/ca", 200, CA | challenge)
         assert ("alice/web" in json.dumps(plan)) is is_at_risk
@@ -215,18 +215,18 @@ async def test_new_challenge_of_an_issuer_warns_about_renewals(challenge, is_at_
 async def test_record_of_format_25_is_applied_by_a_new_leader():
     text = '{"revision":"a","issuers":{"ca":{"ca_dir_url":"https://ca.test/dir"}},"dns_credentials":{}}'
     async with open_api() as api:
-        await api.world.storage.put(RECORD_PATH, {"owner": "acme-server", "record": text}, expected=0)
-        await api.world.reconciler.take_over_as_leader()
+        await api.harness.storage.put(RECORD_PATH, {"owner": "acme-server", "record": text}, expected=0)
+        await api.harness.reconciler.take_over_as_leader()
         assert "ca" in api.services.settings.issuers
-        assert api.world.cluster.get("issuer-settings/revision") == b'"a"'
+        assert api.harness.cluster.get("issuer-settings/revision") == b'"a"'
 
 
 async def test_damaged_record_is_repaired_from_memory_and_does_not_stop_a_leader():
     async with open_api() as api:
         await send(api, "PUT /issuers/ca", 201, CA)
-        await api.world.storage.put(RECORD_PATH, {"record": "{"}, expected=1)
+        await api.harness.storage.put(RECORD_PATH, {"record": "{"}, expected=1)
         store = api.services.issuer_settings.store
-        await api.world.reconciler.take_over_as_leader()
+        await api.harness.reconciler.take_over_as_leader()
         await store.refresh()
         await send(api, "PUT /issuers/other", 201, CA)
         await send(api, "GET /issuers/ca", 200)
@@ -237,16 +237,16 @@ async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer(
     body = {"domain": "www.example.com"}
     async with open_api() as api:
         with monkeypatch.context() as patch:
-            patch.setattr(api.world.cluster, "get_data_format", lambda: formats.DEFAULT_ISSUER - 1)
+            patch.setattr(api.harness.cluster, "get_data_format", lambda: formats.DEFAULT_ISSUER - 1)
             await send(api, "PUT /issuers/ca", 201, CA)
             assert "older release" in await send(api, "PUT /issuers/ca/default", 409)
-            assert "default_issuer" not in (await api.world.storage.get(RECORD_PATH)).value["record"]
+            assert "default_issuer" not in (await api.harness.storage.get(RECORD_PATH)).value["record"]
         await send(api, request, 400, body)
         await send(api, "PUT /issuers/missing/default", 404)
         await send(api, "PUT /issuers/ca/default", 204)
         await send(api, "DELETE /issuers/test/default", 204)
         assert (await send(api, "PUT /issuers/ca", 200, CA | {"description": "Edited"}))["default"]
-    async with open_api(storage=api.world.storage) as api:
+    async with open_api(storage=api.harness.storage) as api:
         for mistake in ({"isuer": "test"}, {"issuer": ""}):
             await send(api, request, 400, body | mistake)
         assert (await send(api, request, 201, body))["issuer"] == "ca"
@@ -266,7 +266,7 @@ async def test_switch_to_http_01_is_reported_until_it_is_undone_or_a_renewal_suc
         await send(api, "PUT /dns/credentials/zone", 201, DNS)
         await send(api, "PUT /issuers/ca", 201, CA)
         params = certificate_params(issuer="ca", domain="www.example.com")
-        certificate = (await api.world.certificates.request(ALICE, params)).certificate
+        certificate = (await api.harness.certificates.request(ALICE, params)).certificate
         await send(api, "PUT /dns/credentials/zone", 400, DNS | {"owners": ["bob"], "provider": "missing"})
         assert not await has_alert()
         for change in ({"zones": ["example.org"]}, {"owners": ["bob"]}):
@@ -277,7 +277,7 @@ async def test_switch_to_http_01_is_reported_until_it_is_undone_or_a_renewal_suc
             assert not await has_alert()
         await send(api, "DELETE /dns/credentials/zone?force=true", 204)
         assert await has_alert()
-        await api.world.certificates.renew(certificate.id, "test")
+        await api.harness.certificates.renew(certificate.id, "test")
         assert not await has_alert()
 
 

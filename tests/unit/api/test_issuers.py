@@ -13,11 +13,13 @@ from tests.unit.services.limits.nodes import record_issuance
 
 async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
     async with open_api() as api:
-        with_limits(api.world.base.context.settings, "letsencrypt")
+        with_limits(api.harness.base.context.settings, "letsencrypt")
         for _ in range(5):
-            record_issuance(api.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("www.example.com"),)))
+            record_issuance(
+                api.harness.budgets, "test", PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
+            )
         too_many = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many", 429, "b.example.com")
-        api.world.budgets.record_failure(
+        api.harness.budgets.record_failure(
             "test", [parse_identifier("b.example.com")], IssuerRateLimited("too many", too_many, 600.0)
         )
         response = await api.client.get("/api/v1/issuers", headers=ADMIN)
@@ -55,8 +57,8 @@ async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
 
 async def test_health_and_account_are_shown_after_first_check() -> None:
     async with open_api() as api:
-        api.world.issuer_health.record_check("test", None)
-        api.world.issuer_health.record_check("bare", AcmeDirectoryUnavailable("no such host"))
+        api.harness.issuer_health.record_check("test", None)
+        api.harness.issuer_health.record_check("bare", AcmeDirectoryUnavailable("no such host"))
         bare, test = await (await api.client.get("/api/v1/issuers", headers=ADMIN)).get_json()
     at = {"since": "2026-11-24T12:00:00Z", "checked_at": "2026-11-24T12:00:00Z"}
     assert (test["health"], test["account"]) == ({"ok": True, **at}, "https://ca.test/account/1")
@@ -70,7 +72,7 @@ async def test_unresponsive_ca_does_not_block_issuer_list(autojump_clock: MockCl
             await trio.sleep_forever()
 
     async with open_api(before=hang) as api:
-        api.world.issuer_health.record_check("test", None)
+        api.harness.issuer_health.record_check("test", None)
         with trio.fail_after(2):
             response = await api.client.get("/api/v1/issuers", headers=ADMIN)
         assert ["account" in issuer for issuer in await response.get_json()] == [False, False]
@@ -82,7 +84,7 @@ async def test_issuer_is_listed_when_account_lookup_fails() -> None:
             raise IssuerUnavailable("away")
 
     async with open_api(before=fail) as api:
-        api.world.issuer_health.record_check("test", None)
+        api.harness.issuer_health.record_check("test", None)
         response = await api.client.get("/api/v1/issuers", headers=ADMIN)
         assert ["account" in issuer for issuer in await response.get_json()] == [False, False]
 

@@ -60,7 +60,7 @@ async def test_receiver_is_added_tested_edited_and_deleted_without_revealing_its
         audit = repr(await entries(api))
         for text in ("receiver.change", "warning → critical", "URL replaced", "receiver.delete", "notification.test"):
             assert text in audit
-        visible = repr((bodies, log, audit, api.world.base.ring.items("")))
+        visible = repr((bodies, log, audit, api.harness.base.ring.items("")))
         assert "hidden" not in visible
         assert SECRET.removeprefix("whsec_") not in visible
 

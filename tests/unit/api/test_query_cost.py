@@ -29,7 +29,7 @@ _PATHS = (
 def _add_certificates(api: Api, owner: str, number: int) -> None:
     for index in range(number):
         certificate = Certificate(owner=owner, issuer="test", domain=f"host{index}.example", fingerprint=f"{index}")
-        api.world.state.certificates.put(certificate.key, certificate)
+        api.harness.state.certificates.put(certificate.key, certificate)
 
 
 async def _count_calls(api: Api, path: str, headers: dict[str, str]) -> int:

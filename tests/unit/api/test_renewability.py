@@ -31,7 +31,7 @@ async def open_api_with_dns():
     """Open a node with the real selection of DNS credentials, the issuer `ca`, and credentials for all zones."""
     lookup = MemoryLookup({DELEGATION: ["delegated.example.net"]}, ZONES)
     async with open_api(lookup=lookup) as api:
-        deps = api.world.base
+        deps = api.harness.base
         use_memory_dns(deps)
         await send(api, "PUT /dns/credentials/zone", 201, DNS | {"zones": ZONES})
         await send(api, "PUT /issuers/ca", 201, CA)
@@ -40,23 +40,23 @@ async def open_api_with_dns():
 
 
 async def request_wildcard(api, domain="example.com"):
-    await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain=f"*.{domain}", name="web"))
+    await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", domain=f"*.{domain}", name="web"))
 
 
 async def list_reported_keys(api):
     catalogue = api.services.catalogue.certificates
     await send(api, "GET /alerts", 200)
     await trio.testing.wait_all_tasks_blocked()  # for the lookups of CNAME records
-    entries = [await catalogue.get_entry(certificate.id) for certificate in api.world.state.certificates.records()]
+    entries = [await catalogue.get_entry(certificate.id) for certificate in api.harness.state.certificates.records()]
     codes = {"unrenewable", "no_issuer"}
     return {entry.key for entry in entries if any(reason.code in codes for reason in entry.health.reasons)}
 
 
 async def list_keys_that_fail_to_renew(api):
     failed = set()
-    for certificate in api.world.state.certificates.records():
+    for certificate in api.harness.state.certificates.records():
         try:
-            await api.world.certificates.renew(certificate.id, "test", quiet=True)
+            await api.harness.certificates.renew(certificate.id, "test", quiet=True)
         except AcmeManagerError:
             failed.add(certificate.key)
     return failed
@@ -85,7 +85,7 @@ async def test_health_and_previews_agree_with_real_renewals(seed):
             params = certificate_params(
                 issuer="ca", name=f"web{number}", domain=names[0], san="".join(names[1:]), dns_challenge=challenge
             )
-            await api.world.certificates.request(attrs.evolve(ALICE, username=rng.choice(["alice", "bob"])), params)
+            await api.harness.certificates.request(attrs.evolve(ALICE, username=rng.choice(["alice", "bob"])), params)
         failing = set()
         for _ in range(20):
             method, path, body, objects = choose_change(rng)
@@ -132,7 +132,7 @@ async def test_alert_names_the_cause_and_ends_when_the_change_is_undone(path, ch
 
 async def test_delegation_is_reported_only_once_dns_shows_that_it_is_gone(autojump_clock):
     async with open_api_with_dns() as api:
-        lookup = api.world.base.solvers.lookup
+        lookup = api.harness.base.solvers.lookup
         await request_wildcard(api, "delegated.test")
         lookup.failing.add("_acme-challenge.delegated.test")
         target = lookup.records_of.pop(DELEGATION)
@@ -153,7 +153,7 @@ async def test_domains_that_the_ca_has_validated_in_advance_need_no_credentials(
     async with open_api_with_dns() as api:
         await send(api, "PUT /issuers/ca", 200, CA | {"kid": "1", "hmac": SECRET})
         if is_prevalidated:
-            api.world.ca.get_pending_challenges = list_no_challenges
+            api.harness.ca.get_pending_challenges = list_no_challenges
         await request_wildcard(api)
         await send(api, "DELETE /dns/credentials/zone?force=true", 204)
         assert bool(await list_reported_keys(api)) is not is_prevalidated
@@ -172,8 +172,8 @@ async def test_wildcard_without_usable_credentials_is_the_callers_error():
 
 async def test_earlier_versions_need_their_issuer():
     async with open_api_with_dns() as api:
-        await api.world.certificates.request(ALICE, certificate_params(issuer="ca", name="web"))
-        await api.world.certificates.update(ALICE, certificate_params(issuer="test", name="web"))
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", name="web"))
+        await api.harness.certificates.update(ALICE, certificate_params(issuer="test", name="web"))
         (impact,) = (await send(api, "POST /impact", 200, {"action": "delete", "issuers": ["ca"]}))["impacts"]
         assert "alice/web" in impact["warnings"][0]
         await send(api, "DELETE /issuers/ca", 204)
@@ -181,7 +181,7 @@ async def test_earlier_versions_need_their_issuer():
         assert "still valid" in await send(api, revoke, 409, {"name": "web"})
         await send(api, "PUT /issuers/ca", 201, CA)
         await send(api, revoke, 204, {"name": "web"})
-        assert len(api.world.ca.revoked) == 1
+        assert len(api.harness.ca.revoked) == 1
 
 
 async def test_issuer_form_saves_a_harmful_change_only_after_its_impact_was_shown():
@@ -213,7 +213,7 @@ async def test_wrong_eab_credentials_do_not_replace_working_credentials():
 
     async with open_api_with_dns() as api:
         await send(api, "PUT /issuers/ca", 200, CA | {"kid": "1", "hmac": SECRET})
-        api.world.ca.check_account = refuse_account
+        api.harness.ca.check_account = refuse_account
         wrong = CA | {"kid": "2", "hmac": WRONG_SECRET}
         assert "unknown key ID" in await send(api, "PUT /issuers/ca?keep_working=true", 409, wrong)
         assert api.services.settings.issuers["ca"].hmac == SECRET
@@ -239,7 +239,7 @@ async def test_failed_dns_credentials_put_the_certificates_of_their_zone_at_risk
     async with open_api_with_dns() as api:
         with api.services.catalogue.certificates.watch_state():
             await request_wildcard(api)
-            await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain="*.example.org"))
+            await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", domain="*.example.org"))
             statuses = api.services.issuer_settings.dns_status
             credentials = api.services.settings.config.dns_credentials
             record = SimpleNamespace(credentials="zone", domain="www.example.com")

@@ -63,18 +63,18 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
 )
 async def test_oversized_request_is_rejected_without_side_effects(path: str, field: str, value: Any) -> None:
     async with open_api() as api:
-        before = api.world.cluster.get_latest_stamp()
-        stored_before = await api.world.storage.list("certificates")
+        before = api.harness.cluster.get_latest_stamp()
+        stored_before = await api.harness.storage.list("certificates")
         body = {CERTIFICATE: REQUEST_BODY, TOKEN: {"username": "web", "scope": ["read"]}, OPERATION: {}}[path] | {
             field: value
         }
         response = await api.client.post(path, json=body, headers=api.token() if path == CERTIFICATE else ADMIN)
         assert (response.status_code, (await response.get_json())["complaints"][0]["field"]) == (400, field)
         assert len(await response.get_data(as_text=False)) < 5000
-        assert api.world.ca.requests == []
-        assert await api.world.storage.list("certificates") == stored_before
-        assert await api.world.storage.list("tokens") == []
-        assert api.world.cluster.get_latest_stamp() == before
+        assert api.harness.ca.requests == []
+        assert await api.harness.storage.list("certificates") == stored_before
+        assert await api.harness.storage.list("tokens") == []
+        assert api.harness.cluster.get_latest_stamp() == before
 
 
 async def test_check_endpoint_reports_size_limit() -> None:
@@ -107,11 +107,11 @@ async def test_oversized_values_from_earlier_version_may_remain(tmp_path: Path) 
     large = Certificate(owner="alice", issuer="test", domain="example.com", labels=f"note={'x' * 60_000}")
     async with open_api() as api:
         key = "certificates/alice/test/example.com"
-        await api.world.storage.put(
+        await api.harness.storage.put(
             key, stored_certificate_to_json(StoredCertificate(certificate=large, cert="x")), expected=0
         )
         await api.services.resync()
-        assert api.world.state.certificates.get("alice/test/example.com") == large
+        assert api.harness.state.certificates.get("alice/test/example.com") == large
         existing = certificate_to_json(large) | {"renewal_days": "20"}
         changed = await api.client.put(CERTIFICATE, json=existing, headers=api.token())
         assert (changed.status_code, (await changed.get_json())["renewal_days"]) == (200, "20")
@@ -122,9 +122,9 @@ async def test_oversized_values_from_earlier_version_may_remain(tmp_path: Path) 
 async def test_certificate_with_too_many_stored_labels_stays_usable() -> None:
     labels = ",".join(f"l{number}=old" for number in range(2 * MAX_LABELS_PER_CERTIFICATE))
     async with open_api() as api:
-        issued = await api.world.certificates.request(ALICE, certificate_params())
+        issued = await api.harness.certificates.request(ALICE, certificate_params())
         stored = attrs.evolve(issued, certificate=replace(issued.certificate, labels=labels))
-        api.world.storage.seed("certificates/alice/test/example.com", stored_certificate_to_json(stored))
+        api.harness.storage.seed("certificates/alice/test/example.com", stored_certificate_to_json(stored))
         await api.services.resync()
         headers = api.token()
         resent = REQUEST_BODY | {"labels": labels}
@@ -135,7 +135,7 @@ async def test_certificate_with_too_many_stored_labels_stays_usable() -> None:
         for text, status in ((labels, 200), (labels.replace("old", "new"), 200), (f"{labels},more=", 400)):
             updated = await api.client.put(CERTIFICATE, json=REQUEST_BODY | {"labels": text}, headers=headers)
             assert updated.status_code == status
-        relabeled = await api.world.certificates.change_labels(issued.certificate.id, (), ("l0",))
+        relabeled = await api.harness.certificates.change_labels(issued.certificate.id, (), ("l0",))
         assert relabeled.certificate.labels.startswith("l1=new,")
 
 

@@ -17,7 +17,7 @@ from tests.unit.services.backup.sample_records import store_sample_records
 from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage
 from tests.unit.services.collections.samples import bulk_operations
-from tests.unit.services.harness import open_world
+from tests.unit.services.harness import open_harness
 
 VAULT = Mock(certificate_prefix="certificates", token_prefix="tokens")
 
@@ -87,17 +87,17 @@ async def test_only_a_current_copy_outranks_the_review_of_the_command(
 
 
 async def test_entry_that_two_rollbacks_have_changed_is_listed_once():
-    async with open_world() as world:
-        reviews = world.services.access.restore_reviews
+    async with open_harness() as harness:
+        reviews = harness.services.access.restore_reviews
         for change in ("lost", "back"):
             await reviews.record_rollback([], [], [RestoredEntries.from_names("Tokens", change, ["a"])])
         assert reviews.require_open_review().entries == (RestoredEntries.from_names("Tokens", "unknown", ["a"]),)
 
 
 async def test_leader_that_never_saw_the_complete_crl_lists_the_merged_revocations():
-    async with open_world() as world:
-        reviews = world.services.access.restore_reviews
+    async with open_harness() as harness:
+        reviews = harness.services.access.restore_reviews
         await reviews.record_rollback([], [])
-        handler = world.services.private_cas._recovered_revocations
+        handler = harness.services.private_cas._recovered_revocations
         await handler.hold_restored_certificates([0xC], are_all_after_backup=False)
         assert reviews.require_open_review().unknown_serials == ("c",)

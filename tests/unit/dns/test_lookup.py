@@ -144,23 +144,23 @@ class SplitHorizonLookup(ServedLookup):
     """The resolver hides `home.test` for its own network, while the server of `test` refers to the public server."""
 
     async def ask(self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
-        if not name.endswith("home.test") or server.name == "ns.world.test":
+        if not name.endswith("home.test") or server.name == "ns.harness.test":
             return await super().ask(server, name, kind, recurse=recurse, **more)
         response = make_response(make_query(name, kind))
         if recurse:
             response.set_rcode(NXDOMAIN)
         else:
-            response.authority.append(rrset.from_text("home.test.", 300, "IN", "NS", "ns.world.test."))
+            response.authority.append(rrset.from_text("home.test.", 300, "IN", "NS", "ns.harness.test."))
         return response
 
 
 async def test_zone_hidden_by_resolver_is_found_through_parent_referral(autojump_clock: MockClock) -> None:
-    lookup = SplitHorizonLookup({"test": "", "world.test": "", "home.test": ""})
+    lookup = SplitHorizonLookup({"test": "", "harness.test": "", "home.test": ""})
     name = "_acme-challenge.nas.home.test"
     assert await lookup.find_zone(name) == "home.test"
     for _ in range(2):
-        assert [server.name for server in await lookup.find_authoritative_servers(name)] == ["ns.world.test"]
-        assert [server.name for server in await lookup.select_servers_for_zone_detection(name)] == ["ns.world.test"]
+        assert [server.name for server in await lookup.find_authoritative_servers(name)] == ["ns.harness.test"]
+        assert [server.name for server in await lookup.select_servers_for_zone_detection(name)] == ["ns.harness.test"]
         await trio.sleep(301)  # the cache expires
 
 

@@ -34,7 +34,7 @@ from acme_manager.sandbox.masking import SecretMasker
 from acme_manager.util.concurrency import KeyedLocks, run_in_background
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.dns.fakes import MemoryProvider
 
 NAME = "_acme-challenge.www.example.com"
@@ -147,7 +147,7 @@ echo '{"version": 1, "summary": "Mine", "timing": {"timeout": 300, "interval": 7
 async def wait_for_descriptions(descriptions: DnsPluginDescriptionCache, *plugins: Plugin) -> None:
     """Configure the plugins, and wait until the description of each is cached."""
     descriptions.reconfigure(config(*plugins))
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while not all(map(descriptions._has_cached_description, plugins)):  # noqa: ASYNC110 processes set no event of ours
             await trio.sleep(0.01)
 
@@ -164,7 +164,7 @@ async def test_description_is_cached_and_refreshed_after_change_or_start_failure
     descriptions = DnsPluginDescriptionCache(plugin_runner())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(descriptions.refresh_descriptions_forever)
-        with capture_logs() as logs, trio.fail_after(PATIENCE):
+        with capture_logs() as logs, trio.fail_after(WAIT_TIMEOUT_SECONDS):
             await wait_for_descriptions(descriptions, configured_plugin, silent)
             descriptions.reconfigure(config(configured_plugin, silent, late))
             while not (warned := [line for line in logs if line["log_level"] == "warning"]):  # noqa: ASYNC110 as above

@@ -13,7 +13,7 @@ from acme_manager.config.model import Plugin
 from acme_manager.dns.plugin import DnsPluginSessions, PluginDnsProvider
 from acme_manager.errors import DnsFailed
 from tests.integration.dns.shipped import runner
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 BEGIN = """
 import json, os, socket, sys
@@ -72,14 +72,14 @@ async def test_record_is_removed_after_order_is_cancelled(tmp_path: Path) -> Non
             try:
                 await trio.sleep_forever()
             finally:
-                with trio.move_on_after(PATIENCE, shield=True):
+                with trio.move_on_after(WAIT_TIMEOUT_SECONDS, shield=True):
                     await holding.remove_txt(NAME, "one")
     assert not (tmp_path / "zone").exists()
 
 
 async def test_open_sessions_end_with_their_scope(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()\nimport time\ntime.sleep(3600)")
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with holding.open_session_scope():
             await holding.put_txt(NAME, "one")
 

@@ -18,7 +18,7 @@ from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.errors import DnsFailed
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.samples import OFFLINE, challenge_records
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 
 
 @attrs.define
@@ -138,9 +138,9 @@ async def test_nothing_is_ordered_while_the_provider_takes_no_records(
     with pytest.raises(DnsFailed):
         async with solver_factory.create_solver("memory").present(challenge_records("a")):
             raise AssertionError("not reached")
-    async with open_world() as world:
-        world.base.issuers._dns_solver = solver_factory.create_solver
+    async with open_harness() as harness:
+        harness.base.issuers._dns_solver = solver_factory.create_solver
         with pytest.raises(DnsFailed, match="database is locked") as caught:
-            await world.certificates.request(ALICE, certificate_params(dns_challenge="memory"))
+            await harness.certificates.request(ALICE, certificate_params(dns_challenge="memory"))
         assert caught.value.retry_after == pytest.approx(300, abs=10)
-        assert world.ca.requests == []
+        assert harness.ca.requests == []

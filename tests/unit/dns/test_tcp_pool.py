@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from acme_manager.dns.tcp_pool import DnsTcpConnectionPool, HostAndPort
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 
 @attrs.define
@@ -51,7 +51,7 @@ async def send_echo_request(streams: DnsTcpConnectionPool, server: Echo) -> None
 
 
 async def until_closed(server: Echo) -> None:
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while server.open:  # noqa: ASYNC110 the server notices it a moment later
             await trio.sleep(0.001)
 

@@ -14,12 +14,12 @@ DEFAULTS = ZoneQuerySettings(
 )
 
 
-def zone_settings(zone: dict[str, Any], **world: Any) -> ZoneQuerySettings:
+def zone_settings(zone: dict[str, Any], **harness: Any) -> ZoneQuerySettings:
     config = DnsConfig(
-        resolvers=(("192.0.2.53", 53),), zones={"corp.example": DnsZone(name="corp.example", **zone)}, **world
+        resolvers=(("192.0.2.53", 53),), zones={"corp.example": DnsZone(name="corp.example", **zone)}, **harness
     )
     assert ZoneQuerySettingsTable(config).get_settings_for_name("corp.example.test") == ZoneQuerySettingsTable(
-        DnsConfig(resolvers=config.resolvers, **world)
+        DnsConfig(resolvers=config.resolvers, **harness)
     ).get_settings_for_name("")
     return ZoneQuerySettingsTable(config).get_settings_for_name(NAME)
 

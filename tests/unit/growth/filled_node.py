@@ -61,11 +61,11 @@ class FilledNode:
     @contextmanager
     def undo_changes(self) -> Iterator[None]:
         """Restore the shared map and storage after the block, except for the audit log."""
-        cluster = self.api.world.cluster
-        histories = self.api.world.storage._histories
+        cluster = self.api.harness.cluster
+        histories = self.api.harness.storage._histories
         entries = dict(cluster._entries)
         changed_histories: dict[str, Any] = {}
-        read_history = self.api.world.storage._history
+        read_history = self.api.harness.storage._history
 
         async def save_and_read_history(path: str) -> Any:
             if path not in changed_histories and "audit" not in path:
@@ -73,7 +73,7 @@ class FilledNode:
             return await read_history(path)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(self.api.world.storage, "_history", save_and_read_history)
+            patch.setattr(self.api.harness.storage, "_history", save_and_read_history)
             yield
         for path, history in changed_histories.items():
             histories[path] = history
@@ -183,8 +183,8 @@ def _add_token(
         created_by=f"oidc {OWNER}",
         **fields,
     )
-    api.world.storage.seed(f"tokens/{OWNER}/{token_id}", token_to_storage_record(token, include_updated_at=True))
-    api.world.state.tokens.publish(token_id, token)
+    api.harness.storage.seed(f"tokens/{OWNER}/{token_id}", token_to_storage_record(token, include_updated_at=True))
+    api.harness.state.tokens.publish(token_id, token)
 
 
 def _add_certificate_with_host(api: Api, number: int) -> None:
@@ -195,11 +195,11 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
         name, OWNER, issuer="test", serial=f"a{number}", labels="env=prod", age=10 if is_healthy else 85
     )
     stored = stored_certificate_to_json(StoredCertificate(certificate=added, cert="x"))
-    api.world.storage.seed(f"certificates/{added.key}", stored)
-    api.world.state.publish_certificate(added)
+    api.harness.storage.seed(f"certificates/{added.key}", stored)
+    api.harness.state.publish_certificate(added)
     if not is_healthy:
         failure = RenewalState(leaf=added.fingerprint, failures=3, error="refused", cause="dns", cure="time")
-        api.world.state.publish_renewal_state(added.key, failure)
+        api.harness.state.publish_renewal_state(added.key, failure)
     token_id = f"host{number}"
     shared = InstalledCertificate(issuer="test", domain=ALICE.place["domain"], fingerprint="old")
     keys = (added.key, shared.build_certificate_key(OWNER))

@@ -22,7 +22,7 @@ from acme_manager.services.certificates import deleted_counts
 from acme_manager.util.concurrency import run_in_thread_if
 from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_harness
 
 REPORT = "/api/v1/certificate/report"
 
@@ -37,7 +37,7 @@ class RunningClock(MovableClock):
 
 async def test_failing_host_is_not_evaluated_again_for_each_request():
     async with open_api(clock=RunningClock()) as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         installed = {"issuer": "test", "domain": "example.com", "check": "web:443", "served": {"why": "refused"}}
         await api.client.post(REPORT, json={"host": "web", "certificates": [installed]}, headers=api.token())
         with mock.patch.object(host_index, "build_host_row", wraps=host_index.build_host_row) as build_row:
@@ -92,9 +92,9 @@ def test_long_entry_is_encoded_while_it_is_sent():
 async def test_install_commands_of_members_are_limited_per_team_and_hour(monkeypatch):
     monkeypatch.setattr("acme_manager.services.access.invitations.MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR", 2)
     clock = MovableClock()
-    async with open_world(clock=clock) as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
-        access = world.services.access
+    async with open_harness(clock=clock) as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        access = harness.services.access
 
         async def create_command(owner="alice", admin=False):
             login = LoginSession(
@@ -123,22 +123,22 @@ async def test_install_commands_of_members_are_limited_per_team_and_hour(monkeyp
 async def test_limit_on_deleted_certificates_refuses_only_new_certificates(monkeypatch):
     monkeypatch.setattr(deleted_counts, "MAX_DELETED_CERTIFICATES_PER_TEAM", 2)
     monkeypatch.setattr(deleted_counts, "MAX_DELETED_CERTIFICATES_QUOTA_FACTOR", 1)
-    async with open_world() as world:
-        counter = world.certificates.authorization.get_reached_deletion_limit.__self__
-        await world.services.access.teams.save_team("alice", Team(most_certificates=2))
+    async with open_harness() as harness:
+        counter = harness.certificates.authorization.get_reached_deletion_limit.__self__
+        await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
         for name, revoke in (("revoked", True), ("deleted", False)):
-            stored = await world.certificates.request(ALICE, certificate_params(name=name))
-            await world.removal.delete(stored.certificate.id, revoke=revoke)
+            stored = await harness.certificates.request(ALICE, certificate_params(name=name))
+            await harness.removal.delete(stored.certificate.id, revoke=revoke)
             await counter.run_once()
         with pytest.raises(NameNotAllowed, match="limit of 2 deleted certificates"):
-            await world.certificates.request(ALICE, certificate_params(name="new"))
+            await harness.certificates.request(ALICE, certificate_params(name="new"))
 
         for quota, reached_limit in ((0, None), (3, None), (2, 2)):
-            await world.services.access.teams.save_team("alice", Team(most_certificates=quota))
+            await harness.services.access.teams.save_team("alice", Team(most_certificates=quota))
             assert counter.get_reached_limit("alice") == reached_limit
 
-        restored = await world.services.certificates.restoration.restore(stored.certificate.id, ALICE)
+        restored = await harness.services.certificates.restoration.restore(stored.certificate.id, ALICE)
         assert restored.private_key == stored.private_key
-        await world.certificates.update(ALICE, certificate_params(name="deleted", san="www.example.com"))
+        await harness.certificates.update(ALICE, certificate_params(name="deleted", san="www.example.com"))
         await counter.run_once()
-        await world.certificates.request(ALICE, certificate_params(name="new"))
+        await harness.certificates.request(ALICE, certificate_params(name="new"))

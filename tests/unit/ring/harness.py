@@ -54,7 +54,7 @@ class Running:
         return self.ring.name
 
 
-class World:
+class Harness:
     """A network, a storage, and nodes that come and go."""
 
     def __init__(self, nursery: trio.Nursery, seed: int) -> None:
@@ -135,13 +135,13 @@ class World:
         return [node for node in self.nodes.values() if not node.ring.is_leader()]
 
 
-async def restart(world: World, node: Running, fences: MemoryFence, **changes: Any) -> Running:
+async def restart(harness: Harness, node: Running, fences: MemoryFence, **changes: Any) -> Running:
     """Stop a node, and start it 3 s later with that storage."""
     node.stop.set()
     await node.ended.wait()
-    del world.nodes[node.name]
+    del harness.nodes[node.name]
     await trio.sleep(3)
-    return await world.start(int(node.name[1:]), fences=fences, **changes)
+    return await harness.start(int(node.name[1:]), fences=fences, **changes)
 
 
 async def until(condition: Callable[[], Any], within: float) -> Any:
@@ -152,10 +152,10 @@ async def until(condition: Callable[[], Any], within: float) -> Any:
     return value
 
 
-def virtually(scenario: Callable[[World], Awaitable[None]], seed: int = 1) -> None:
+def virtually(scenario: Callable[[Harness], Awaitable[None]], seed: int = 1) -> None:
     async def body() -> None:
         async with trio.open_nursery() as nursery:
-            await scenario(World(nursery, seed))
+            await scenario(Harness(nursery, seed))
             nursery.cancel_scope.cancel()
 
     trio.run(body, clock=virtual_clock())

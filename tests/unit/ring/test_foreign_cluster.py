@@ -14,7 +14,7 @@ from acme_manager.ring.storage_guard.identity import StorageIdentity, StorageWat
 from acme_manager.ring.types import Member
 from acme_manager.services.health.monitors import check_foreign_cluster_nodes
 from tests.fakes.fences import MemoryFence
-from tests.unit.ring.harness import Running, World, restart, until, virtually
+from tests.unit.ring.harness import Harness, Running, restart, until, virtually
 
 SOON = 10.0
 LONG = 100.0  # seconds; enough to look for all members that are missing
@@ -64,10 +64,10 @@ def test_foreign_nodes_are_forgotten_once_gone() -> None:
     assert belonging.list_recent_foreign_nodes(4 * LONG) == []
 
 
-async def running(world: World, names: Sequence[str]) -> Running:
+async def running(harness: Harness, names: Sequence[str]) -> Running:
     """The leader of these nodes, after checks that they have nothing from any others."""
-    nodes = [world.nodes[name] for name in names]
-    leader = await world.agreed(*nodes)
+    nodes = [harness.nodes[name] for name in names]
+    leader = await harness.agreed(*nodes)
     for node in nodes:
         assert {member["name"] for member in node.ring.describe_members() if member["state"] == "ACTIVE"} == {*names}
         assert {key for key, _ in node.ring.items("certificate/")} == {f"certificate/{names[0]}"}
@@ -76,37 +76,39 @@ async def running(world: World, names: Sequence[str]) -> Running:
 
 
 def test_two_clusters_that_meet_are_unaffected() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(harness: Harness) -> None:
         other = MemoryFence(delay=0.01, place="elsewhere")
         other.fence, other.version = FenceRecord(term=9, holder="n4", voters=("n4",)), 1
-        await world.cluster(4)
-        world.kill(world.nodes["n4"])  # a voter, which comes back in the other cluster
-        world.network.partition({f"10.0.0.{n}" for n in (1, 2, 3)}, {f"10.0.0.{n}" for n in (4, 5, 6)})
+        await harness.cluster(4)
+        harness.kill(harness.nodes["n4"])  # a voter, which comes back in the other cluster
+        harness.network.partition({f"10.0.0.{n}" for n in (1, 2, 3)}, {f"10.0.0.{n}" for n in (4, 5, 6)})
         for number in (4, 5, 6):
-            await world.start(number, fences=other, joins=range(1, 7))
+            await harness.start(number, fences=other, joins=range(1, 7))
         clusters = ("n1", "n2", "n3"), ("n4", "n5", "n6")
         for names in clusters:
-            leader = await world.agreed(*(world.nodes[name] for name in names), within=LONG)
+            leader = await harness.agreed(*(harness.nodes[name] for name in names), within=LONG)
             leader.ring.put(f"certificate/{names[0]}", b"1")
         await trio.sleep(SOON)
-        leaders = [await running(world, names) for names in clusters]
+        leaders = [await running(harness, names) for names in clusters]
         terms = [leader.ring.election.leader_term() for leader in leaders]
-        world.network.heal()
+        harness.network.heal()
         await trio.sleep(LONG)
-        assert [await running(world, names) for names in clusters] == leaders
+        assert [await running(harness, names) for names in clusters] == leaders
         assert [leader.ring.election.leader_term() for leader in leaders] == terms
         for names, others in (clusters, clusters[::-1]):
             for name in names:
-                [alert] = (await check_foreign_cluster_nodes(world.nodes[name].ring)).values()
+                [alert] = (await check_foreign_cluster_nodes(harness.nodes[name].ring)).values()
                 assert [node_name in alert for node_name in (*names, *others)] == [False] * 3 + [True] * 3
 
-        for node in [node for node in world.nodes.values() if node.name in {"n2", "n6"}]:
-            again = await restart(world, node, node.fences, joins=range(1, 7))
+        for node in [node for node in harness.nodes.values() if node.name in {"n2", "n6"}]:
+            again = await restart(harness, node, node.fences, joins=range(1, 7))
             with trio.fail_after(SOON):
                 await again.ring.ready.wait()
-        await until(lambda: all(len(node.ring.get_statistics()["voters"]) == 3 for node in world.nodes.values()), LONG)
+        await until(
+            lambda: all(len(node.ring.get_statistics()["voters"]) == 3 for node in harness.nodes.values()), LONG
+        )
         await trio.sleep(SOON)  # for the other nodes to learn that it has synced
         for names in clusters:
-            await running(world, names)
+            await running(harness, names)
 
     virtually(scenario)

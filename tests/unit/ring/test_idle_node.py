@@ -7,25 +7,25 @@ from unittest.mock import AsyncMock
 import trio
 
 from acme_manager.errors import StorageUnavailable
-from tests.unit.ring.harness import Running, World, until, virtually
+from tests.unit.ring.harness import Harness, Running, until, virtually
 
 HEARTBEAT_SECONDS = 6.2  # with the latency of storage
 
 
-async def start_idle_node(world: World) -> Running:
+async def start_idle_node(harness: Harness) -> Running:
     """Return a node that has idled for minutes, right after a heartbeat: the worst moment for a fault."""
-    node = await world.start(1, joins=())
+    node = await harness.start(1, joins=())
     await trio.sleep(180)
-    version = world.fences.version
-    await until(lambda: world.fences.version > version, 600)
+    version = harness.fences.version
+    await until(lambda: harness.fences.version > version, 600)
     return node
 
 
 def test_unknown_server_on_the_same_storage_never_leads() -> None:
-    async def scenario(world: World) -> None:
-        first = await start_idle_node(world)
-        second = await world.start(2, joins=())
-        world.network.partition({first.host}, {second.host})
+    async def scenario(harness: Harness) -> None:
+        first = await start_idle_node(harness)
+        second = await harness.start(2, joins=())
+        harness.network.partition({first.host}, {second.host})
         await trio.sleep(120)
         assert first.ring.is_leader()
         assert second.ring.election.terms_begun == 0
@@ -34,9 +34,9 @@ def test_unknown_server_on_the_same_storage_never_leads() -> None:
 
 
 def test_storage_that_fails_only_writes_is_noticed_by_the_next_heartbeat(monkeypatch) -> None:
-    async def scenario(world: World) -> None:
-        node = await start_idle_node(world)
-        monkeypatch.setattr(world.fences, "write", AsyncMock(side_effect=StorageUnavailable("read-only")))
+    async def scenario(harness: Harness) -> None:
+        node = await start_idle_node(harness)
+        monkeypatch.setattr(harness.fences, "write", AsyncMock(side_effect=StorageUnavailable("read-only")))
         await until(lambda: node.ring.election.write_failure_log.reason, HEARTBEAT_SECONDS)
         await until(lambda: not node.ring.is_leader(), 9.2)
 
@@ -44,9 +44,9 @@ def test_storage_that_fails_only_writes_is_noticed_by_the_next_heartbeat(monkeyp
 
 
 def test_rollback_is_noticed_by_the_next_heartbeat() -> None:
-    async def scenario(world: World) -> None:
-        node = await start_idle_node(world)
-        fences = world.fences
+    async def scenario(harness: Harness) -> None:
+        node = await start_idle_node(harness)
+        fences = harness.fences
         snapshot = fences.version, fences.identity_version
         node.ring.storage.record_write("key", AsyncMock(return_value=True))
         await trio.sleep(HEARTBEAT_SECONDS)
@@ -58,10 +58,10 @@ def test_rollback_is_noticed_by_the_next_heartbeat() -> None:
 
 
 def test_second_node_joins_without_a_leader_change() -> None:
-    async def scenario(world: World) -> None:
-        first = await start_idle_node(world)
-        await world.start(2, joins=(1,))
-        await until(lambda: world.fences.history[-1].voters == ("n1", "n2"), 5)
+    async def scenario(harness: Harness) -> None:
+        first = await start_idle_node(harness)
+        await harness.start(2, joins=(1,))
+        await until(lambda: harness.fences.history[-1].voters == ("n1", "n2"), 5)
         assert first.ring.election.terms_lost == 0
 
     virtually(scenario)

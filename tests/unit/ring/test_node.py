@@ -25,33 +25,33 @@ from acme_manager.ring.types import Address
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
-from tests.unit.ring.harness import Running, VirtualClock, World, literally, until, virtually
+from tests.unit.ring.harness import Harness, Running, VirtualClock, literally, until, virtually
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))]  # simulations have hundreds
 
 
-def the_others_have(world: World, key: str, value: bytes | None) -> Callable[[], bool]:
-    return lambda: all(node.ring.get(key) == value for node in world.nodes.values())
+def the_others_have(harness: Harness, key: str, value: bytes | None) -> Callable[[], bool]:
+    return lambda: all(node.ring.get(key) == value for node in harness.nodes.values())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_three_nodes_form_a_ring_elect_one_leader_and_share_what_it_writes(seed: int) -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        assert sum(node.ring.is_leader() for node in world.nodes.values()) == 1
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        assert sum(node.ring.is_leader() for node in harness.nodes.values()) == 1
+        leader = await harness.agreed()
         assert [member["state"] for member in leader.ring.describe_members()] == ["ACTIVE"] * 3
         leader.ring.put("certificate/a", b"1")
-        await until(the_others_have(world, "certificate/a", b"1"), 1.0)
+        await until(the_others_have(harness, "certificate/a", b"1"), 1.0)
         leader.ring.remove("certificate/a")
-        await until(the_others_have(world, "certificate/a", None), 1.0)
+        await until(the_others_have(harness, "certificate/a", None), 1.0)
 
     virtually(scenario, seed)
 
 
 def test_a_node_alone_leads_within_a_second_and_is_ready_at_once() -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         with trio.fail_after(1.0):
             await node.ring.ready.wait()
         await until(node.ring.is_leader, 1.0)
@@ -61,10 +61,10 @@ def test_a_node_alone_leads_within_a_second_and_is_ready_at_once() -> None:
 
 
 def test_only_the_leader_writes() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
-        [follower, _] = world.followers()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
+        [follower, _] = harness.followers()
         with pytest.raises(NotLeader) as caught:
             follower.ring.put("certificate/a", b"1")
         assert caught.value.leader == leader.name
@@ -79,47 +79,47 @@ def test_only_the_leader_writes() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leader_that_is_killed_is_replaced_within_seconds_and_nothing_is_lost(seed: int) -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        old = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        old = await harness.agreed()
         for number in range(50):
             old.ring.put(f"certificate/{number}", b"x")
-        await until(lambda: all(len(list(node.ring.items("certificate/"))) == 50 for node in world.followers()), 1.0)
-        world.kill(old)
+        await until(lambda: all(len(list(node.ring.items("certificate/"))) == 50 for node in harness.followers()), 1.0)
+        harness.kill(old)
         killed = trio.current_time()
-        new = await world.agreed()
+        new = await harness.agreed()
         assert trio.current_time() - killed < 6.0
         assert len(list(new.ring.items("certificate/"))) == 50
         new.ring.put("certificate/after", b"y")
-        await until(the_others_have(world, "certificate/after", b"y"), 1.0)
+        await until(the_others_have(harness, "certificate/after", b"y"), 1.0)
 
     virtually(scenario, seed)
 
 
 def test_replicated_write_survives_immediate_leader_crash() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        old = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        old = await harness.agreed()
         for number in range(5):
             old.ring.put(f"certificate/{number}", b"x")
         with trio.fail_after(1.0):
             await old.ring.wait_until_replicated()
-        world.kill(old)
-        new = await world.agreed()
+        harness.kill(old)
+        new = await harness.agreed()
         await until(lambda: len(list(new.ring.items("certificate/"))) == 5, 1.0)
 
     virtually(scenario)
 
 
 def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        old = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        old = await harness.agreed()
         old.ring.put("certificate/a", b"1")
-        await until(the_others_have(world, "certificate/a", b"1"), 1.0)
-        majority = world.followers()
-        world.network.partition({old.host}, {node.host for node in majority})
-        new = await world.agreed(*majority, instead=old)
+        await until(the_others_have(harness, "certificate/a", b"1"), 1.0)
+        majority = harness.followers()
+        harness.network.partition({old.host}, {node.host for node in majority})
+        new = await harness.agreed(*majority, instead=old)
         assert not old.ring.is_leader()
         with pytest.raises(Unavailable):
             old.ring.put("certificate/b", b"lost")
@@ -134,11 +134,11 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
         new.ring.put("certificate/a", b"2")
         new.ring.put("certificate/c", b"3")
         await trio.sleep(120)  # long after all nodes have declared each other dead
-        world.network.heal()
+        harness.network.heal()
         for key, value in (("certificate/a", b"2"), ("certificate/c", b"3")):
-            await until(the_others_have(world, key, value), 30.0)
+            await until(the_others_have(harness, key, value), 30.0)
         assert old.ring.get("certificate/b") is None
-        assert await world.agreed() is new
+        assert await harness.agreed() is new
         await until(lambda: [member["state"] for member in old.ring.describe_members()] == ["ACTIVE"] * 3, 30.0)
 
     virtually(scenario)
@@ -146,14 +146,14 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leader_that_stops_hands_over_in_less_than_a_second(seed: int) -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        old = await world.agreed()
-        rest = world.followers()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        old = await harness.agreed()
+        rest = harness.followers()
         await trio.sleep(5)  # who has just started may not vote yet
         began = trio.current_time()
         old.stop.set()
-        new = await world.agreed(*rest, instead=old)
+        new = await harness.agreed(*rest, instead=old)
         assert trio.current_time() - began < 1.0
         with trio.fail_after(3.0):
             await old.ended.wait()
@@ -167,9 +167,9 @@ def test_a_leader_that_stops_hands_over_in_less_than_a_second(seed: int) -> None
 
 @pytest.mark.parametrize("seed", range(6))
 def test_last_of_three_keeps_leading_after_others_stop_in_turn(seed: int) -> None:
-    async def scenario(world: World) -> None:
-        first, second, last = random.Random(seed).sample(await world.cluster(), 3)
-        world.fences.delay = 0.2
+    async def scenario(harness: Harness) -> None:
+        first, second, last = random.Random(seed).sample(await harness.cluster(), 3)
+        harness.fences.delay = 0.2
         for node in (first, second):
             await trio.sleep(5)
             node.stop.set()
@@ -184,11 +184,11 @@ def test_last_of_three_keeps_leading_after_others_stop_in_turn(seed: int) -> Non
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("pause_seconds", [0.0, 0.15])
 def test_leader_with_slow_storage_keeps_its_term_when_all_followers_stop(seed: int, pause_seconds: float) -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster(5)
-        leader = await world.agreed()
-        followers = random.Random(seed).sample(world.followers(), 4)
-        world.fences.delay = 0.6
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(5)
+        leader = await harness.agreed()
+        followers = random.Random(seed).sample(harness.followers(), 4)
+        harness.fences.delay = 0.6
         for node in followers:
             node.stop.set()
             await trio.sleep(pause_seconds)
@@ -210,8 +210,8 @@ def state(node: Running, name: str) -> str | None:
 
 
 def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
-    async def scenario(world: World) -> None:
-        nodes = await world.cluster(keep_on_shutdown=False)
+    async def scenario(harness: Harness) -> None:
+        nodes = await harness.cluster(keep_on_shutdown=False)
         nodes[2].stop.set()
         await until(lambda: state(nodes[0], "n3") is None, 5.0)
 
@@ -221,59 +221,59 @@ def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
 OLD = {"max_readable_format": formats.FIRST}
 
 
-async def all_write(world: World, format: int, within: float) -> None:
-    await until(lambda: {node.ring.get_data_format() for node in world.nodes.values()} == {format}, within)
+async def all_write(harness: Harness, format: int, within: float) -> None:
+    await until(lambda: {node.ring.get_data_format() for node in harness.nodes.values()} == {format}, within)
 
 
-async def upgrade(world: World, number: int) -> None:
-    world.nodes[f"n{number}"].stop.set()
+async def upgrade(harness: Harness, number: int) -> None:
+    harness.nodes[f"n{number}"].stop.set()
     await trio.sleep(5)
-    await world.start(number)
-    await world.agreed()
+    await harness.start(number)
+    await harness.agreed()
 
 
 def test_new_format_is_enabled_permanently_once_all_nodes_support_it() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster(**OLD)
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(**OLD)
         for number in (1, 2, 3):
-            await all_write(world, formats.FIRST, within=1)
-            await upgrade(world, number)
-        await all_write(world, formats.NEWEST, within=10)
-        for node in tuple(world.nodes.values()):
-            world.kill(node)
+            await all_write(harness, formats.FIRST, within=1)
+            await upgrade(harness, number)
+        await all_write(harness, formats.NEWEST, within=10)
+        for node in tuple(harness.nodes.values()):
+            harness.kill(node)
         await trio.sleep(5)
-        again = [await world.start(1), await world.start(2), await world.start(3, **OLD)]
-        await world.agreed(*again[:2])
+        again = [await harness.start(1), await harness.start(2), await harness.start(3, **OLD)]
+        await harness.agreed(*again[:2])
         assert all(node.ring.get_data_format() == formats.NEWEST for node in again[:2])
 
     virtually(scenario)
 
 
 def test_absent_voter_blocks_new_format() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster(**OLD)
-        world.kill(world.nodes["n3"])
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(**OLD)
+        harness.kill(harness.nodes["n3"])
         for number in (1, 2):
-            await upgrade(world, number)
+            await upgrade(harness, number)
         await trio.sleep(60)
-        await all_write(world, formats.FIRST, within=1)
-        await world.start(3)
-        await all_write(world, formats.NEWEST, within=20)
+        await all_write(harness, formats.FIRST, within=1)
+        await harness.start(3)
+        await all_write(harness, formats.NEWEST, within=20)
 
     virtually(scenario)
 
 
 def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        await all_write(world, formats.NEWEST, within=10)
-        world.kill(world.nodes["n3"])
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        await all_write(harness, formats.NEWEST, within=10)
+        harness.kill(harness.nodes["n3"])
         with capture_logs() as logs:
-            old = await world.start(3, **OLD)
-            await until(lambda: list(world.nodes["n1"].ring.get_statistics()["voters"]) == ["n1", "n2"], 10)
+            old = await harness.start(3, **OLD)
+            await until(lambda: list(harness.nodes["n1"].ring.get_statistics()["voters"]) == ["n1", "n2"], 10)
             await until(lambda: old.ring.get_leader_name() is not None, 5)
             for number in (1, 2):
-                world.kill(world.nodes[f"n{number}"])
+                harness.kill(harness.nodes[f"n{number}"])
             await trio.sleep(60)
         assert not old.ring.is_leader()
         [error] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
@@ -284,15 +284,15 @@ def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> N
 
 
 def test_permanently_lost_member_can_be_forgotten() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
-        lost_member, other = world.followers()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
+        lost_member, other = harness.followers()
         with pytest.raises(Conflict):
             leader.ring.forget_member(lost_member.name)
         with pytest.raises(NotFound):
             leader.ring.forget_member("n9")
-        world.kill(lost_member)
+        harness.kill(lost_member)
         await until(lambda: state(leader, lost_member.name) == "Unhealthy", 60.0)
         await until(lambda: status(leader, lost_member.name) == "dead", 60.0)
         with pytest.raises(NotLeader):
@@ -309,13 +309,13 @@ def status(node: Running, name: str) -> str | None:
 
 
 def test_a_node_that_starts_gets_its_state_from_a_peer() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
         for number in range(3000):
             leader.ring.put(f"certificate/{number}", bytes(300))
         await trio.sleep(20)
-        late = await world.start(4)
+        late = await harness.start(4)
         began = trio.current_time()
         await late.ring.ready.wait()
         assert trio.current_time() - began < 2.0
@@ -326,8 +326,8 @@ def test_a_node_that_starts_gets_its_state_from_a_peer() -> None:
 
 
 def test_a_whole_cluster_that_starts_at_once_is_ready_within_seconds() -> None:
-    async def scenario(world: World) -> None:
-        nodes = [await world.start(number) for number in (1, 2, 3)]
+    async def scenario(harness: Harness) -> None:
+        nodes = [await harness.start(number) for number in (1, 2, 3)]
         with trio.fail_after(3.0):
             for node in nodes:
                 await node.ring.ready.wait()
@@ -336,16 +336,16 @@ def test_a_whole_cluster_that_starts_at_once_is_ready_within_seconds() -> None:
 
 
 def test_a_follower_waits_until_its_copy_has_a_write_even_if_gossip_is_lost() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
-        follower = world.followers()[0]
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
+        follower = harness.followers()[0]
         for number in range(5):
             leader.ring.put("certificate/a", bytes([number]))
             with trio.fail_after(1.0):
                 await follower.ring.wait_for_stamp(leader.ring.get_latest_stamp())
             assert follower.ring.get("certificate/a") == bytes([number])
-        world.network.weather = attrs.evolve(world.network.weather, loss=0.9)
+        harness.network.weather = attrs.evolve(harness.network.weather, loss=0.9)
         leader.ring.put("certificate/b", b"1")
         leader.ring.put("certificate/c", b"2")
         stamp = leader.ring.get_latest_stamp()
@@ -359,59 +359,59 @@ def test_a_follower_waits_until_its_copy_has_a_write_even_if_gossip_is_lost() ->
 
 
 def test_an_entry_too_long_for_a_packet_is_everywhere_within_a_second() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster(5)
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(5)
+        leader = await harness.agreed()
         value = bytes(64 * 1024)
         leader.ring.put("certificate/large", value)
-        await until(the_others_have(world, "certificate/large", value), 1.0)
+        await until(the_others_have(harness, "certificate/large", value), 1.0)
 
     virtually(scenario)
 
 
 def test_a_value_too_large_for_an_entry_is_whole_on_every_node_or_not_there_at_all() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster(5)
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(5)
+        leader = await harness.agreed()
         notifications: list[bytes | None] = []
-        with world.followers()[0].ring.watch("certificate/", lambda _, value: notifications.append(value)):
+        with harness.followers()[0].ring.watch("certificate/", lambda _, value: notifications.append(value)):
             values = [bytes([number]) * 300_000 for number in range(3)]
             for value in values:
                 leader.ring.put("certificate/large", value)
-                await until(the_others_have(world, "certificate/large", value), 2.0)
-            late = await world.start(6)
+                await until(the_others_have(harness, "certificate/large", value), 2.0)
+            late = await harness.start(6)
             await until(lambda: late.ring.get("certificate/large") == values[-1], 5.0)
             leader.ring.put("part/left/0", b"by a leader that died")
             leader.ring.replica.mark_reconciled(1)
             assert leader.ring.get_statistics()["map"]["keys"]["part"] == -(-300_000 // MAX_VALUE_BYTES)
             leader.ring.remove("certificate/large")
-            await until(the_others_have(world, "certificate/large", None), 1.0)
+            await until(the_others_have(harness, "certificate/large", None), 1.0)
         assert set(notifications) == {*values, None}
 
     virtually(scenario)
 
 
 def test_write_burst_replicates_within_seconds_without_evicting_queued_gossip() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster(12)  # more than are announced together
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(12)  # more than are announced together
+        leader = await harness.agreed()
         for number in range(3000):
             leader.ring.put(f"certificate/{number}", b"x" * 600)
         await until(
-            lambda: {len(list(node.ring.items("certificate/"))) for node in world.nodes.values()} == {3000}, 3.0
+            lambda: {len(list(node.ring.items("certificate/"))) for node in harness.nodes.values()} == {3000}, 3.0
         )
-        for node in world.nodes.values():
+        for node in harness.nodes.values():
             assert node.ring.get_statistics()["queue"]["dropped"] == 0
         leader.ring.put("certificate/after", b"y")
-        await until(the_others_have(world, "certificate/after", b"y"), 1.0)
+        await until(the_others_have(harness, "certificate/after", b"y"), 1.0)
 
     virtually(scenario)
 
 
 def test_idle_nodes_find_copies_equal_with_minimal_traffic() -> None:
-    async def scenario(world: World) -> None:
-        nodes = await world.cluster()
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        nodes = await harness.cluster()
+        leader = await harness.agreed()
         for number in range(500):
             leader.ring.put(f"certificate/{number}", b"x" * 600)
         await trio.sleep(10)
@@ -424,54 +424,54 @@ def test_idle_nodes_find_copies_equal_with_minimal_traffic() -> None:
             assert statistics["traffic"]["bytes_out"] - was["traffic"]["bytes_out"] < 60 * 1000
             heartbeats = [member["heartbeat"] for member in node.ring.describe_members()]
             assert len(heartbeats) == 3
-            assert all(0 <= (world.clock.now() - at).total_seconds() < 10 for at in heartbeats)
+            assert all(0 <= (harness.clock.now() - at).total_seconds() < 10 for at in heartbeats)
 
     virtually(scenario)
 
 
 def test_watcher_sees_existing_added_and_removed_entries() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
-        follower = world.followers()[0]
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
+        follower = harness.followers()[0]
         leader.ring.put("token/a", b"1")
-        await until(the_others_have(world, "token/a", b"1"), 1.0)
+        await until(the_others_have(harness, "token/a", b"1"), 1.0)
         seen: list[tuple[str, bytes | None]] = []
         with follower.ring.watch("token/", lambda key, value: seen.append((key, value))):
             leader.ring.put("token/b", b"2")
             leader.ring.put("certificate/c", b"3")
-            await until(the_others_have(world, "certificate/c", b"3"), 1.0)
+            await until(the_others_have(harness, "certificate/c", b"3"), 1.0)
             leader.ring.remove("token/a")
-            await until(the_others_have(world, "token/a", None), 1.0)
+            await until(the_others_have(harness, "token/a", None), 1.0)
         leader.ring.put("token/d", b"4")
-        await until(the_others_have(world, "token/d", b"4"), 1.0)
+        await until(the_others_have(harness, "token/d", b"4"), 1.0)
         assert seen == [("token/a", b"1"), ("token/b", b"2"), ("token/a", None)]
 
     virtually(scenario)
 
 
 def test_failing_watcher_does_not_affect_others() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
-        follower = world.followers()[0]
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
+        follower = harness.followers()[0]
 
         def broken(key: str, value: bytes | None) -> None:
             raise RuntimeError("a bug")
 
         with follower.ring.watch("certificate/", broken):
             leader.ring.put("certificate/a", b"1")
-            await until(the_others_have(world, "certificate/a", b"1"), 1.0)
+            await until(the_others_have(harness, "certificate/a", b"1"), 1.0)
             leader.ring.put("certificate/b", b"1")
-            await until(the_others_have(world, "certificate/b", b"1"), 1.0)
+            await until(the_others_have(harness, "certificate/b", b"1"), 1.0)
 
     virtually(scenario)
 
 
 def test_leader_task_is_cancelled_on_partition_and_started_by_next_leader() -> None:
-    async def scenario(world: World) -> None:
-        nodes = await world.cluster()
-        old = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        nodes = await harness.cluster()
+        old = await harness.agreed()
         at_work: dict[str, int] = {}
 
         async def work(name: str, term: int) -> None:
@@ -486,9 +486,9 @@ def test_leader_task_is_cancelled_on_partition_and_started_by_next_leader() -> N
                 nursery.start_soon(node.ring.election.run_in_each_leader_term, partial(work, node.name))
             await until(lambda: at_work, 1.0)
             assert at_work == {old.name: old.ring.election.leader_term()}
-            world.network.partition({old.host}, {node.host for node in nodes if node is not old})
+            harness.network.partition({old.host}, {node.host for node in nodes if node is not old})
             await until(lambda: not at_work, 5.0)
-            new = await world.agreed(*(node for node in nodes if node is not old), instead=old)
+            new = await harness.agreed(*(node for node in nodes if node is not old), instead=old)
             await until(lambda: at_work == {new.name: new.ring.election.leader_term()}, 1.0)
             nursery.cancel_scope.cancel()
 
@@ -496,12 +496,12 @@ def test_leader_task_is_cancelled_on_partition_and_started_by_next_leader() -> N
 
 
 def test_leader_block_raises_when_leadership_is_lost() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
-        with pytest.raises(NotLeader), world.followers()[0].ring.election.leader_scope():
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
+        with pytest.raises(NotLeader), harness.followers()[0].ring.election.leader_scope():
             raise AssertionError("a follower got in")
-        world.network.partition({leader.host}, {node.host for node in world.followers()})
+        harness.network.partition({leader.host}, {node.host for node in harness.followers()})
         with pytest.raises(NotLeader, match="lost during the operation"), leader.ring.election.leader_scope():
             await trio.sleep_forever()
 
@@ -509,17 +509,17 @@ def test_leader_block_raises_when_leadership_is_lost() -> None:
 
 
 def test_leader_confirms_with_storage_before_irreversible_action() -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
         await node.ring.confirm_leadership()
-        world.fences.away = True
+        harness.fences.away = True
         with pytest.raises(Unavailable):
             await node.ring.confirm_leadership()
-        world.fences.away = False
-        assert world.fences.fence is not None
-        world.fences.fence = replace(world.fences.fence, term=99, holder="somebody else")
-        world.fences.version += 1
+        harness.fences.away = False
+        assert harness.fences.fence is not None
+        harness.fences.fence = replace(harness.fences.fence, term=99, holder="somebody else")
+        harness.fences.version += 1
         with pytest.raises(Unavailable):
             await node.ring.confirm_leadership()
         assert not node.ring.is_leader()
@@ -534,10 +534,10 @@ def test_leader_confirms_with_storage_before_irreversible_action() -> None:
 def test_confirmation_waits_for_stalled_storage(
     monkeypatch: pytest.MonkeyPatch, stall_seconds: int, is_replaced: bool, is_confirmed: bool
 ) -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
-        read = world.fences.read
+        read = harness.fences.read
         stall_ends_at = trio.current_time() + stall_seconds
 
         async def read_after_stall() -> Any:
@@ -549,11 +549,11 @@ def test_confirmation_waits_for_stalled_storage(
                 await node.ring.confirm_leadership()
 
         if is_replaced:
-            assert world.fences.fence is not None
-            world.fences.fence = replace(world.fences.fence, term=99, holder="somebody else")
-            world.fences.version += 1
+            assert harness.fences.fence is not None
+            harness.fences.fence = replace(harness.fences.fence, term=99, holder="somebody else")
+            harness.fences.version += 1
         with monkeypatch.context() as patched, trio.fail_after(22):
-            patched.setattr(world.fences, "read", read_after_stall)
+            patched.setattr(harness.fences, "read", read_after_stall)
             async with trio.open_nursery() as nursery:
                 for _ in range(8):
                     nursery.start_soon(confirm)
@@ -565,11 +565,11 @@ def test_read_only_node_names_missing_permission(monkeypatch: pytest.MonkeyPatch
     async def denied(*_: object) -> None:
         raise StorageDenied("Vault denies create, update on secret/data/fence")
 
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
         with monkeypatch.context() as patched:
-            patched.setattr(world.fences, "write", denied)
+            patched.setattr(harness.fences, "write", denied)
             await until(lambda: not node.ring.is_leader(), 20.0)
             await until(lambda: "create, update on secret/data/fence" in str(node.ring.explain_why_not_writable()), 1.0)
             await trio.sleep(30)
@@ -581,53 +581,53 @@ def test_read_only_node_names_missing_permission(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("left", [0.1, 0.2, 0.3, 0.4])
 def test_a_leader_whose_storage_answers_again_just_in_time_remains_leader(left: float) -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
-        version = world.fences.version
-        await until(lambda: world.fences.version > version, 10.0)
-        world.fences.away = True
+        version = harness.fences.version
+        await until(lambda: harness.fences.version > version, 10.0)
+        harness.fences.away = True
         await trio.sleep(15.0 - left)
-        world.fences.away = False
+        harness.fences.away = False
         await node.ring.confirm_leadership()  # as before each request that changes something
         await trio.sleep(left)
-        assert world.fences.fence is not None
-        assert (node.ring.is_leader(), world.fences.fence.term) == (True, 1)
+        assert harness.fences.fence is not None
+        assert (node.ring.is_leader(), harness.fences.fence.term) == (True, 1)
 
     virtually(scenario)
 
 
 def test_node_leads_within_a_second_after_long_storage_outage() -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
         for seconds in (20.0, 60.0, 61.0, 62.0):
-            world.fences.away = True
+            harness.fences.away = True
             await trio.sleep(seconds)
-            world.fences.away = False
+            harness.fences.away = False
             await until(node.ring.is_leader, 1.0)
 
     virtually(scenario)
 
 
-def count_reads(world: World, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def count_reads(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The times at which the fence is read from storage from now on."""
-    read, reads = world.fences.read, []
+    read, reads = harness.fences.read, []
 
     async def counted() -> Any:
         reads.append(trio.current_time())
         return await read()
 
-    monkeypatch.setattr(world.fences, "read", counted)
+    monkeypatch.setattr(harness.fences, "read", counted)
     return reads
 
 
 def test_concurrent_confirmations_share_the_next_storage_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
-        reads = count_reads(world, monkeypatch)
-        world.fences.delay = 0.01
+        reads = count_reads(harness, monkeypatch)
+        harness.fences.delay = 0.01
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.ring.confirm_leadership)
             await trio.sleep(0.005)
@@ -639,15 +639,15 @@ def test_concurrent_confirmations_share_the_next_storage_read(monkeypatch: pytes
 
 
 def test_recent_confirmation_skips_storage_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(world: World) -> None:
-        node = await world.start(1)
+    async def scenario(harness: Harness) -> None:
+        node = await harness.start(1)
         await until(node.ring.is_leader, 1.0)
-        reads = count_reads(world, monkeypatch)
-        world.fences.away = True
+        reads = count_reads(harness, monkeypatch)
+        harness.fences.away = True
         for _ in range(2):  # what has failed shows nothing
             with pytest.raises(Unavailable):
                 await node.ring.confirm_leadership(max_age=1.0)
-        world.fences.away = False
+        harness.fences.away = False
         for _ in range(3):
             await node.ring.confirm_leadership(max_age=1.0)
         assert len(reads) == 3
@@ -663,45 +663,45 @@ def test_gossip_keys_rotate_without_restart_and_exclude_unknown_keys() -> None:
     first, second = bytes(32), bytes([1]) * 32
     steps = [(None, first), (first, None), (first,), (first, second), (second, first), (second,)]
 
-    async def scenario(world: World) -> None:
+    async def scenario(harness: Harness) -> None:
         envelope = GossipEnvelope(keyring=Keyring(first))
-        nodes = await world.cluster()
-        leader = await world.agreed()
+        nodes = await harness.cluster()
+        leader = await harness.agreed()
         for keys, node in product(steps, nodes):
             node.ring.set_keyring(Keyring(*keys))
             assert node.ring.get_statistics()["unencrypted_and_reachable"] == (None in keys)
             for _ in range(3):
                 await trio.sleep(1)
                 leader.ring.put("certificate/a", str(trio.current_time()).encode())
-                await until(the_others_have(world, "certificate/a", leader.ring.get("certificate/a")), 1.0)
+                await until(the_others_have(harness, "certificate/a", leader.ring.get("certificate/a")), 1.0)
         for node in nodes:
             assert set(node.ring.get_statistics()["refusals"].values()) == {0}
         await trio.sleep(20)
         assert [member["state"] for member in leader.ring.describe_members()] == ["ACTIVE"] * 3
         leader.ring.put("certificate/a", b"1")
-        await until(the_others_have(world, "certificate/a", b"1"), 1.0)
+        await until(the_others_have(harness, "certificate/a", b"1"), 1.0)
         leader.ring.publish_node_attribute("colour", b"red")
         await until(
             lambda: all(node.ring.get_authenticated_node_attribute(leader.name, "colour") == b"red" for node in nodes),
             1.0,
         )
         for settings in ({}, {"envelope": envelope}):
-            stranger = await world.start(4, **settings)
+            stranger = await harness.start(4, **settings)
             await trio.sleep(10)
             assert stranger.ring.get("certificate/a") is None
             assert len(stranger.ring.describe_members()) == 1
             assert {member["name"] for member in leader.ring.describe_members()} == {"n1", "n2", "n3"}
             assert not stranger.ring.is_leader()
-            world.kill(stranger)
+            harness.kill(stranger)
         assert leader.ring.get_statistics()["refusals"]["bad"] > 0
 
     virtually(scenario)
 
 
 def test_another_clusters_label_is_refused() -> None:
-    async def scenario(world: World) -> None:
-        nodes = await world.cluster(envelope=GossipEnvelope(label=b"prod"), config=RingConfig(label="prod"))
-        stranger = await world.start(4, envelope=GossipEnvelope(label=b"test"), config=RingConfig(label="test"))
+    async def scenario(harness: Harness) -> None:
+        nodes = await harness.cluster(envelope=GossipEnvelope(label=b"prod"), config=RingConfig(label="prod"))
+        stranger = await harness.start(4, envelope=GossipEnvelope(label=b"test"), config=RingConfig(label="test"))
         await trio.sleep(20)
         assert len(stranger.ring.describe_members()) == 1
         assert len(nodes[0].ring.describe_members()) == 3
@@ -710,9 +710,9 @@ def test_another_clusters_label_is_refused() -> None:
 
 
 def test_garbage_packets_are_counted_and_harmless() -> None:
-    async def scenario(world: World) -> None:
-        nodes = await world.cluster()
-        stranger = world.network.transport("10.0.0.66")
+    async def scenario(harness: Harness) -> None:
+        nodes = await harness.cluster()
+        stranger = harness.network.transport("10.0.0.66")
         rng = random.Random(3)
         for kind in range(16):
             for _ in range(50):
@@ -723,7 +723,7 @@ def test_garbage_packets_are_counted_and_harmless() -> None:
                 with suppress(trio.BrokenResourceError):
                     await stream.send_all(bytes([kind]) + rng.randbytes(100))
         await trio.sleep(10)
-        leader = await world.agreed()
+        leader = await harness.agreed()
         assert sorted(member["name"] for member in leader.ring.describe_members()) == ["n1", "n2", "n3"]
         figures = nodes[0].ring.get_statistics()
         assert figures["refusals"]["bad"] > 100
@@ -733,40 +733,40 @@ def test_garbage_packets_are_counted_and_harmless() -> None:
 
 
 def test_a_node_comes_back_under_its_name_with_its_own_facts() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        old = world.followers()[0]
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        old = harness.followers()[0]
         old.ring.publish_node_attribute("colour", b"red")
         key = f"member/{old.name}/colour"
-        await until(the_others_have(world, key, b"red"), 1.0)
+        await until(the_others_have(harness, key, b"red"), 1.0)
         # There is no key, so anyone could send this.
-        assert world.followers()[0].ring.get_authenticated_node_attribute(old.name, "colour") is None
-        world.kill(old)
+        assert harness.followers()[0].ring.get_authenticated_node_attribute(old.name, "colour") is None
+        harness.kill(old)
         await trio.sleep(2)
-        again = await world.start(int(old.name[1:]))
+        again = await harness.start(int(old.name[1:]))
         again.ring.publish_node_attribute("colour", b"blue")
-        await until(the_others_have(world, key, b"blue"), 10.0)
-        await until(lambda: all(state(node, old.name) == "ACTIVE" for node in world.nodes.values()), 60.0)
+        await until(the_others_have(harness, key, b"blue"), 10.0)
+        await until(lambda: all(state(node, old.name) == "ACTIVE" for node in harness.nodes.values()), 60.0)
 
     virtually(scenario)
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_node_that_was_killed_is_back_within_seconds_at_another_address(seed: int) -> None:
-    async def scenario(world: World) -> None:
-        *_, last = await world.cluster()
-        world.kill(last)
-        await world.start(13, name=last.name)
-        await world.agreed(within=15)
+    async def scenario(harness: Harness) -> None:
+        *_, last = await harness.cluster()
+        harness.kill(last)
+        await harness.start(13, name=last.name)
+        await harness.agreed(within=15)
 
     virtually(scenario, seed)
 
 
 @pytest.mark.parametrize("leads", [True, False])
 def test_duplicate_node_name_is_reported_as_cause_of_missing_leader(leads: bool) -> None:
-    async def scenario(world: World) -> None:
-        name = next(node.name for node in await world.cluster() if node.ring.is_leader() is leads)
-        second = await world.start(13, name=name)
+    async def scenario(harness: Harness) -> None:
+        name = next(node.name for node in await harness.cluster() if node.ring.is_leader() is leads)
+        second = await harness.start(13, name=name)
         await trio.sleep(30)
         for _ in range(60):
             assert f"another node in the cluster already has the name '{name}'" in str(
@@ -778,11 +778,11 @@ def test_duplicate_node_name_is_reported_as_cause_of_missing_leader(leads: bool)
 
 
 def test_isolated_node_reports_its_chosen_address() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        world.network.partition({f"10.0.0.{number}" for number in (1, 2, 3)}, {"10.0.0.4"})
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        harness.network.partition({f"10.0.0.{number}" for number in (1, 2, 3)}, {"10.0.0.4"})
         with capture_logs() as logs:
-            await world.start(4)
+            await harness.start(4)
             await trio.sleep(15)
         [log_entry] = [line for line in logs if line["event"].startswith("no other node has sent the cluster state")]
         assert log_entry["address"] == "10.0.0.4"
@@ -791,12 +791,12 @@ def test_isolated_node_reports_its_chosen_address() -> None:
 
 
 def test_unreliable_network_delays_but_loses_no_writes() -> None:
-    async def scenario(world: World) -> None:
-        world.network.weather = NetworkConditions(delay=0.02, jitter=0.2, loss=0.2, duplication=0.1)
-        nodes = [await world.start(number) for number in range(1, 6)]
-        await world.agreed(within=60)
+    async def scenario(harness: Harness) -> None:
+        harness.network.weather = NetworkConditions(delay=0.02, jitter=0.2, loss=0.2, duplication=0.1)
+        nodes = [await harness.start(number) for number in range(1, 6)]
+        await harness.agreed(within=60)
         for number in range(100):
-            leader = await world.agreed(within=60)
+            leader = await harness.agreed(within=60)
             with suppress(Unavailable):
                 leader.ring.put(f"certificate/{number}", b"x")
         await until(lambda: len({tuple(sorted(node.ring.items("certificate/"))) for node in nodes}) == 1, 60.0)
@@ -806,12 +806,12 @@ def test_unreliable_network_delays_but_loses_no_writes() -> None:
 
 
 def test_blocked_udp_keeps_leader_and_is_reported() -> None:
-    async def scenario(world: World) -> None:
-        world.network.weather = NetworkConditions(loss=1.0)
+    async def scenario(harness: Harness) -> None:
+        harness.network.weather = NetworkConditions(loss=1.0)
         with capture_logs() as logs:
-            nodes = [await world.start(number) for number in range(1, 4)]
+            nodes = [await harness.start(number) for number in range(1, 4)]
             await until(lambda: all(len(node.ring.get_statistics()["voters"]) == 3 for node in nodes), 120.0)
-            leader = await world.agreed(within=60.0)
+            leader = await harness.agreed(within=60.0)
             term = leader.ring.election.leader_term()
             leader.ring.put("certificate/a", b"x")
             await until(lambda: all(node.ring.get("certificate/a") == b"x" for node in nodes), 60.0)
@@ -824,19 +824,19 @@ def test_blocked_udp_keeps_leader_and_is_reported() -> None:
 
 
 def test_documented_metrics_exist_with_correct_values() -> None:
-    async def scenario(world: World) -> None:
-        await world.cluster()
-        leader = await world.agreed()
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        leader = await harness.agreed()
         await trio.sleep(10)  # it has noted in storage who has joined
         before = metrics(leader)
         leader.ring.put("certificate/a", b"1")
         leader.ring.remove("certificate/a")
         leader.ring.put("token/b", b"1")
         with pytest.raises(NotLeader):
-            world.followers()[0].ring.put("x", b"1")
-        await until(the_others_have(world, "token/b", b"1"), 1.0)
+            harness.followers()[0].ring.put("x", b"1")
+        await until(the_others_have(harness, "token/b", b"1"), 1.0)
         await trio.sleep(40)
-        leader_metrics, follower = metrics(leader), metrics(world.followers()[0])
+        leader_metrics, follower = metrics(leader), metrics(harness.followers()[0])
         prefix = "acme_manager_memberlist_client_"
         assert leader_metrics[prefix + "cluster_members_count"] == 3
         assert leader_metrics[prefix + "cas_success_total"] - before[prefix + "cas_success_total"] == 3
@@ -852,7 +852,7 @@ def test_documented_metrics_exist_with_correct_values() -> None:
         assert follower['acme_manager_ring_member_tokens_owned{name="acme-manager"}'] == 1
         assert leader_metrics['acme_manager_ring_member_heartbeats_total{name="acme-manager"}'] >= 8
         oldest = leader_metrics['acme_manager_ring_oldest_member_timestamp{name="acme-manager",state="ACTIVE"}']
-        assert 0 <= world.clock.now().timestamp() - oldest < 12
+        assert 0 <= harness.clock.now().timestamp() - oldest < 12
         assert (leader_metrics["acme_manager_node_role"], follower["acme_manager_node_role"]) == (1, 2)
         assert leader_metrics["acme_manager_ring_unencrypted"] == 1
 

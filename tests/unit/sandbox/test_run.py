@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from acme_manager.sandbox import run as running
 from acme_manager.sandbox.program import ExternalProgram, ProgramRefused
 from acme_manager.sandbox.run import ProgramOutputTooLarge, run_sandboxed_program
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.sandbox.programs import PYTHON, nothing_left, runs, script
 
 SOON = 60.0  # seconds, on a busy machine; no program here ends by itself before
@@ -114,7 +114,11 @@ async def test_ten_thousand_output_lines_are_handled(tmp_path: Path) -> None:
 
 
 async def test_endless_stdout_terminates_the_program(tmp_path: Path) -> None:
-    with nothing_left(), trio.fail_after(PATIENCE), pytest.raises(ProgramOutputTooLarge, match="more than 4096 bytes"):
+    with (
+        nothing_left(),
+        trio.fail_after(WAIT_TIMEOUT_SECONDS),
+        pytest.raises(ProgramOutputTooLarge, match="more than 4096 bytes"),
+    ):
         await run_sandboxed_program(script(tmp_path / "p", "exec yes"), [], env={}, output_limit=4096)
 
 

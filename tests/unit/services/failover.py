@@ -14,7 +14,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import World, open_world
+from tests.unit.services.harness import Harness, open_harness
 from tests.unit.services.renewal.harness import MovingClock
 
 MapContent = Mapping[str, bytes]
@@ -36,39 +36,39 @@ class Deployment:
         return cls(clock, storage_type(clock), ca)
 
     @asynccontextmanager
-    async def open_follower(self, content: MapContent) -> AsyncIterator[World]:
+    async def open_follower(self, content: MapContent) -> AsyncIterator[Harness]:
         """Run a node that has received `content` from an earlier leader, and is about to lead."""
         cluster = SingleNode()
         cluster.put_all(content)
-        async with open_world(
+        async with open_harness(
             self.storage, ca=self.ca, clock=self.clock, cluster=cluster, load=False, lead=False
-        ) as world:
+        ) as harness:
             if content:
-                world.state.loaded.set()
-            with world.services.catalogue.certificates.watch_state():
-                yield world
+                harness.state.loaded.set()
+            with harness.services.catalogue.certificates.watch_state():
+                yield harness
 
     @asynccontextmanager
-    async def open_leader(self, content: MapContent | None = None, *, workers: bool = True) -> AsyncIterator[World]:
+    async def open_leader(self, content: MapContent | None = None, *, workers: bool = True) -> AsyncIterator[Harness]:
         """Run a node that has taken over. With `workers`, it also runs the leader's background tasks."""
-        async with self.open_follower(content or {}) as world, lead(world, workers=workers):
-            yield world
+        async with self.open_follower(content or {}) as harness, lead(harness, workers=workers):
+            yield harness
 
 
 @asynccontextmanager
-async def lead(world: World, *, workers: bool = True) -> AsyncIterator[None]:
+async def lead(harness: Harness, *, workers: bool = True) -> AsyncIterator[None]:
     """Run one term of a node."""
-    loops = world.base.tasks.on_leader.loops if workers else ()
-    async with world.jobs.open():
-        await world.reconciler.take_over_as_leader()
-        world.state.announce_load_complete(world.cluster.get_latest_stamp())
-        with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
+    loops = harness.base.tasks.on_leader.loops if workers else ()
+    async with harness.jobs.open():
+        await harness.reconciler.take_over_as_leader()
+        harness.state.announce_load_complete(harness.cluster.get_latest_stamp())
+        with harness.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
             pass
-        async with run_in_background(world.services.activity.attempts.publish_slow_steps_forever, *loops):
+        async with run_in_background(harness.services.activity.attempts.publish_slow_steps_forever, *loops):
             await trio.lowlevel.checkpoint()
             yield
 
 
-def copy_map(world: World) -> MapContent:
+def copy_map(harness: Harness) -> MapContent:
     """Return what a follower has that is up to date now."""
-    return dict(world.cluster.items(""))
+    return dict(harness.cluster.items(""))

@@ -185,7 +185,7 @@ def audit_on(
 
 
 @attrs.frozen(kw_only=True)
-class World:
+class Harness:
     base: NodeDeps
     acme_clients: AcmeClientRegistry
     cluster: SingleNode
@@ -212,7 +212,7 @@ class World:
 
 
 @asynccontextmanager
-async def open_world(
+async def open_harness(
     storage: MemoryStorage | None = None,
     *,
     before: Callable[[str], Awaitable[None]] | None = None,
@@ -226,7 +226,7 @@ async def open_world(
     lookup: MemoryLookup | None = None,
     cluster: SingleNode | None = None,
     flags: Flags | None = None,
-) -> AsyncIterator[World]:
+) -> AsyncIterator[Harness]:
     """Run a node. `fallback` has the fallback CAs of the issuer `test`; `lookup` provides the CAA records."""
     fallback = fallback or {}
     storage = storage or MemoryStorage(FixedClock())
@@ -293,7 +293,7 @@ async def open_world(
         services.audit.subscribed(),
         services.operations.progress_trackers.watch_state(),
     ):
-        world = World(
+        harness = Harness(
             base=base,
             acme_clients=acme_clients,
             cluster=cluster,
@@ -320,21 +320,21 @@ async def open_world(
         )
         async with (
             run_in_background(services.activity.attempts.publish_slow_steps_forever) if lead else nullcontext(),
-            world.jobs.open() if lead else nullcontext(),
+            harness.jobs.open() if lead else nullcontext(),
         ):
             if load:
-                await world.reconciler.take_over_as_leader()
+                await harness.reconciler.take_over_as_leader()
                 state.announce_load_complete(cluster.get_latest_stamp())
-            yield world
+            yield harness
     if isinstance(storage, MemoryStorage):
         undeclared = storage.list_keys_of_no_kind(base.certificate_prefix)
         assert not undeclared, f"declare a collection for {undeclared}"
 
 
-def preflight(world: World, dns: DnsSolverFactory | None = None, **changes: Any) -> PreflightChecker:
+def preflight(harness: Harness, dns: DnsSolverFactory | None = None, **changes: Any) -> PreflightChecker:
     """Return a preflight checker for a node with `changes`. By default, it reaches no resolver."""
     return attrs.evolve(
-        world.services.preflight, deps=attrs.evolve(world.base, **changes), dns=dns or unreachable_dns()
+        harness.services.preflight, deps=attrs.evolve(harness.base, **changes), dns=dns or unreachable_dns()
     )
 
 

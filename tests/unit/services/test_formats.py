@@ -27,7 +27,7 @@ from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from acme_manager.storage.vault import count_json_strings, unpack_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import FixedClock, open_world
+from tests.unit.services.harness import FixedClock, open_harness
 from tests.unit.services.stored_data import build_storage_with
 
 _DATA = Path(__file__).parents[2] / "data"
@@ -59,15 +59,15 @@ async def test_records_of_the_first_release_are_read_completely() -> None:
         2,
     )
     assert (made.private_key, made.certificate.name, bool(made.csr)) == ("a key", "shop", True)
-    async with open_world(storage, lead=False, load=False) as world:
-        await world.base.collections.reconcile(after_rollback=True)
-        operation = world.state.operations.get("7")
+    async with open_harness(storage, lead=False, load=False) as harness:
+        await harness.base.collections.reconcile(after_rollback=True)
+        operation = harness.state.operations.get("7")
         assert operation is not None
         assert (len(operation.selector.serials), operation.failures[0].cause) == (30, "caa")
-        verdict = await world.audit.verify_hash_chain()
+        verdict = await harness.audit.verify_hash_chain()
         assert (verdict.entries, verdict.breaks) == (6, ())
-        await world.reconciler.resync()
-        token = world.state.tokens.get("5f0c")
+        await harness.reconciler.resync()
+        token = harness.state.tokens.get("5f0c")
         assert token is not None
         assert len(token.domains) == 30
         assert token.reads_beyond_write_access, "as it always has"
@@ -80,23 +80,23 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
     (order,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert (order.certificate.domain, order.certificate.key_type) == ("open.example.test", "ec256")
     assert order.private_key.startswith("-----BEGIN")
-    async with open_world(storage, lead=False, load=False) as world:
-        await world.base.collections.reconcile(after_rollback=True)
-        await world.reconciler.resync()
-        assert [(operation.kind, operation.selector.all) for _, operation in world.state.operations.items()] == [
+    async with open_harness(storage, lead=False, load=False) as harness:
+        await harness.base.collections.reconcile(after_rollback=True)
+        await harness.reconciler.resync()
+        assert [(operation.kind, operation.selector.all) for _, operation in harness.state.operations.items()] == [
             ("renew", True)
         ]
-        verdict = await world.audit.verify_hash_chain()
+        verdict = await harness.audit.verify_hash_chain()
         assert (verdict.entries, verdict.breaks) == (8, ())
-        certificates = {f"certificates/{key}": certificate for key, certificate in world.state.certificates.items()}
-        tokens = {f"tokens/{token.username}/{id}": token for id, token in world.state.tokens.items()}
+        certificates = {f"certificates/{key}": certificate for key, certificate in harness.state.certificates.items()}
+        tokens = {f"tokens/{token.username}/{id}": token for id, token in harness.state.tokens.items()}
         assert (len(certificates), len(tokens)) == (4, 2)
         for key in certificates:
             assert stored_certificate_to_json(stored_certificate_from_json(FORMAT_6[key])) == FORMAT_6[key]
         for key, token in tokens.items():
             assert token_to_storage_record(token) == FORMAT_6[key]
         (client,) = [certificate for certificate in certificates.values() if certificate.acme_account]
-        account = await AcmeClientAccountStore(world.base).find_by_id(client.acme_account)
+        account = await AcmeClientAccountStore(harness.base).find_by_id(client.acme_account)
         assert account is not None
         assert f"tokens/web/{account.token}" in tokens
 
@@ -104,24 +104,24 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
 async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> None:
     identity = identity_from_json(FORMAT_16["certificates/.acme-manager/identity"])
     assert identity.format == formats.DISCOVERY
-    async with open_world(await build_storage_with(FORMAT_16)) as world:
-        verdict = await world.audit.verify_hash_chain()
+    async with open_harness(await build_storage_with(FORMAT_16)) as harness:
+        verdict = await harness.audit.verify_hash_chain()
         assert verdict.entries >= 8
         assert verdict.breaks == ()
         key = "certificates/shop/private-client/www.shop.example"
-        assert world.state.certificates.get(key.removeprefix("certificates/")).labels == "env=prod"
+        assert harness.state.certificates.get(key.removeprefix("certificates/")).labels == "env=prod"
         assert (
             stored_certificate_to_json(stored_certificate_from_json(FORMAT_16[key])).items() <= FORMAT_16[key].items()
         )
-        tokens = {f"tokens/{token.username}/{id}": token for id, token in world.state.tokens.items()}
+        tokens = {f"tokens/{token.username}/{id}": token for id, token in harness.state.tokens.items()}
         assert len(tokens) == 2
         for key, token in tokens.items():
             assert token_to_storage_record(token) == FORMAT_16[key]
-        shop = world.state.get_team("shop")
+        shop = harness.state.get_team("shop")
         assert (shop.names, shop.most_certificates, shop.orders_a_week) == (("*.example",), 5, 50)
         names = ["approved.pay.example", "pending.pay.example"]
         for issuer in ("private-client", "private-server"):  # an approval of that release covers every issuer
-            assert world.services.access.approvals.find_unapproved_names("shop", issuer, names) == {
+            assert harness.services.access.approvals.find_unapproved_names("shop", issuer, names) == {
                 "pending.pay.example": ["pay"]
             }
 

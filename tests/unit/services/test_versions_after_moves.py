@@ -18,7 +18,7 @@ class Scenario:
 
     def __init__(self, api, other_ca, seed):
         self.api = api
-        self.cas = (api.world.ca, other_ca)
+        self.cas = (api.harness.ca, other_ca)
         self.random = random.Random(seed)
         self.id = CertificateId("alice", name="a")
         self.issued = set()
@@ -50,7 +50,7 @@ class Scenario:
         params = certificate_params(
             name=self.id.name, issuer=self.random.choice(["test", "second"]), reuse_key=self.random.random() < 0.5
         )
-        await self.api.world.certificates.update(ALICE, params)
+        await self.api.harness.certificates.update(ALICE, params)
 
     async def restore(self):
         name = self.random.choice("abc")
@@ -80,7 +80,7 @@ async def test_random_sequence_agrees_with_the_cas(seed, has_old_copies, monkeyp
     other_ca = second_ca()
     async with open_api(fallback={"second": other_ca}) as api:
         scenario = Scenario(api, other_ca, seed)
-        await api.world.certificates.request(ALICE, certificate_params(name="a", reuse_key=seed % 2 == 0))
+        await api.harness.certificates.request(ALICE, certificate_params(name="a", reuse_key=seed % 2 == 0))
         await scenario.record_current()
         steps = ["renew", "renew", "renew", "rename", "replace_key"]
         steps += scenario.random.choices(["renew", "rename", "move", "restore", "replace_key"], [4, 2, 2, 2, 1], k=14)

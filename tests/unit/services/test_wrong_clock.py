@@ -23,7 +23,15 @@ from tests.unit.services.audit.sample_entries import plant_entry
 from tests.unit.services.bulk_operations.harness import open_operating
 from tests.unit.services.cleanup.harness import open_cleaning, secret
 from tests.unit.services.cleanup.samples import build_sample_storage
-from tests.unit.services.harness import ALICE, NOW, MovableClock, audit_on, certificate_params, open_world, token_params
+from tests.unit.services.harness import (
+    ALICE,
+    NOW,
+    MovableClock,
+    audit_on,
+    certificate_params,
+    open_harness,
+    token_params,
+)
 from tests.unit.services.notifications.harness import make_dispatcher, scene
 from tests.unit.services.orders.leftover_records import LeftoverRecordSite, leave_records
 from tests.unit.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, unrevoked
@@ -33,18 +41,18 @@ YEAR = timedelta(days=365)
 
 async def test_token_is_refused_during_clock_error_and_works_afterwards() -> None:
     clock = MovableClock()
-    async with open_world(clock=clock) as world:
+    async with open_harness(clock=clock) as harness:
         registry = CollectorRegistry()
-        worker = ExpiredTokenCleaner(world.tokens, world.cluster, registry, world.audit)
-        token, bearer = await world.tokens.create_token(token_params(duration="90d"))
+        worker = ExpiredTokenCleaner(harness.tokens, harness.cluster, registry, harness.audit)
+        token, bearer = await harness.tokens.create_token(token_params(duration="90d"))
         clock.ahead = YEAR
         await worker.report_and_remove_expired()
         with pytest.raises(NotAuthenticated, match="expired"):
-            world.tokens.authenticate(bearer)
+            harness.tokens.authenticate(bearer)
         assert registry.get_sample_value("acme_manager_tokens_expired") == 1
         clock.ahead = timedelta()
         await worker.report_and_remove_expired()
-        assert world.tokens.authenticate(bearer) == token
+        assert harness.tokens.authenticate(bearer) == token
 
 
 async def test_audit_log_is_not_pruned(autojump_clock: MockClock) -> None:
@@ -70,7 +78,7 @@ async def test_acme_clients_can_finish_their_orders_and_still_wait_for_approval(
         await site.client().post("new-account", {}, kid="")
         clock.ahead = YEAR
         await site.acme.clean_up_expired_records()
-        await site.world.base.collections.clean_up()
+        await site.harness.base.collections.clean_up()
         clock.ahead = timedelta()
         _, order = await client.post(answer.headers["Location"])
         assert (order["status"], len(site.acme.accounts.pending.list_awaiting_approval())) == ("ready", 1)
@@ -114,17 +122,17 @@ async def test_a_certificate_that_its_ca_has_yet_to_revoke_is_not_taken_for_expi
             raise IssuerUnavailable("no answer")
 
     clock = MovableClock()
-    async with open_world(ca=MemoryCa(before), clock=clock) as world:
-        await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
+    async with open_harness(ca=MemoryCa(before), clock=clock) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         clock.ahead = YEAR
         await trio.sleep(3600)
-        await unrevoked(world).run_once()
-        assert len(await world.storage.list(UNREVOKED_PATH)) == 1
+        await unrevoked(harness).run_once()
+        assert len(await harness.storage.list(UNREVOKED_PATH)) == 1
         clock.ahead, down = timedelta(), False
         await trio.sleep(3600)
-        assert await unrevoked(world).run_once() == {"revoked": 1, "left": 0}
-        assert len(world.ca.revoked) == 1
+        assert await unrevoked(harness).run_once() == {"revoked": 1, "left": 0}
+        assert len(harness.ca.revoked) == 1
 
 
 @pytest.mark.parametrize("ahead", [YEAR, timedelta(hours=2)])
@@ -139,9 +147,9 @@ def test_orders_that_were_counted_in_the_future_leave_the_whole_window(ahead: ti
 
 async def test_alerts_are_notified_normally_after_clock_correction() -> None:
     async with scene() as now:
-        node = make_dispatcher(now.world)
+        node = make_dispatcher(now.harness)
         now.clock.ahead = YEAR
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         assert await now.after(node) == []
         now.clock.ahead = timedelta()
         assert await now.after(node, minutes=1) == []
@@ -150,12 +158,12 @@ async def test_alerts_are_notified_normally_after_clock_correction() -> None:
 
 async def test_notification_that_failed_during_clock_error_is_retried_soon() -> None:
     async with scene() as now:
-        node = make_dispatcher(now.world)
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node = make_dispatcher(now.harness)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         await now.after(node)
         now.clock.ahead, now.box.unheard = YEAR, "Issuer"
         await now.after(node)
-        assert now.world.services.notifier.last["hook"].failures == 1
+        assert now.harness.services.notifier.last["hook"].failures == 1
         now.clock.ahead, now.box.unheard = timedelta(), "-"
         now.box.posts.clear()
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
@@ -184,7 +192,7 @@ async def test_operation_replaces_all_certificates_regardless_of_clock_errors(
     ahead: timedelta, autojump_clock: MockClock
 ) -> None:
     async with open_operating() as operating:
-        clock = operating.renewing.world.services.clock
+        clock = operating.renewing.harness.services.clock
         operating.renewing.ca.now = clock.now  # its clock is as wrong
         if ahead > timedelta():
             clock.ahead = ahead
@@ -200,8 +208,8 @@ async def test_operation_replaces_all_certificates_regardless_of_clock_errors(
 
 async def test_login_during_clock_error_does_not_last_a_year() -> None:
     clock = MovableClock(ahead=YEAR)
-    async with open_world(clock=clock) as world:
-        sessions = world.services.access.sessions
+    async with open_harness(clock=clock) as harness:
+        sessions = harness.services.access.sessions
         cookie = await sessions.encrypt_session(sessions.log_in_with_api_key("admin"))
         assert await sessions.load_session(cookie) is not None
         clock.ahead = timedelta()

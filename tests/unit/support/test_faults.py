@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from acme_manager.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.faults import Answer, Cut, Delay, FaultProxy, HangUp, Hold, Reply, SpoilNonce, busy, fault_proxy
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 
 class Upstream:
@@ -67,7 +67,9 @@ async def proxy(upstream: Upstream) -> AsyncIterator[FaultProxy]:
 
 @pytest.fixture
 async def client(proxy: FaultProxy) -> AsyncIterator[httpx.AsyncClient]:
-    async with httpx.AsyncClient(base_url=proxy.url, trust_env=False, verify=False, timeout=PATIENCE) as made:
+    async with httpx.AsyncClient(
+        base_url=proxy.url, trust_env=False, verify=False, timeout=WAIT_TIMEOUT_SECONDS
+    ) as made:
         yield made
 
 
@@ -85,7 +87,7 @@ async def test_without_a_plan_requests_pass_unchanged(
 async def test_it_speaks_tls_with_a_certificate_of_the_test_ca(upstream: Upstream) -> None:
     async with (
         fault_proxy(upstream.url, secure=True) as proxy,
-        httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=PATIENCE) as client,
+        httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client,
     ):
         assert (await client.get(f"{proxy.url}/a")).text == "GET /a"
 
@@ -124,7 +126,7 @@ async def test_a_delay_without_end_never_answers(
     async def cancel_after_request() -> None:
         while not proxy.count("GET /a"):  # noqa: ASYNC110 the proxy tells nobody
             await trio.sleep(0.01)
-        forward_clock.jump(PATIENCE)
+        forward_clock.jump(WAIT_TIMEOUT_SECONDS)
 
     proxy.plan(Delay())
     async with run_in_background(cancel_after_request):
@@ -191,7 +193,7 @@ async def test_custom_fault_is_applied(proxy: FaultProxy, client: httpx.AsyncCli
 async def test_a_dead_upstream_looks_like_a_closed_connection(upstream: Upstream) -> None:
     async with (
         fault_proxy("http://127.0.0.1:1") as proxy,
-        httpx.AsyncClient(trust_env=False, verify=False, timeout=PATIENCE) as client,
+        httpx.AsyncClient(trust_env=False, verify=False, timeout=WAIT_TIMEOUT_SECONDS) as client,
     ):
         with pytest.raises(httpx.RemoteProtocolError):
             await client.get(proxy.url)

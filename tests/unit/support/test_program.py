@@ -12,9 +12,9 @@ import trio
 
 from tests.support.program import (
     NotInstalled,
-    PartFailed,
     PortTaken,
     Program,
+    ProgramFailed,
     executes,
     free_port,
     free_ports,
@@ -32,7 +32,7 @@ async def test_a_missing_program_is_named_with_its_package(tmp_path: Path, monke
 async def test_a_program_that_ends_at_once_shows_its_log(tmp_path: Path) -> None:
     program = Program(argv=("sh", "-c", "echo the reason; exit 3"), folder=tmp_path)
     program.start()
-    with pytest.raises(PartFailed, match=r"sh ended with status 3; its log ends with\nthe reason"):
+    with pytest.raises(ProgramFailed, match=r"sh ended with status 3; its log ends with\nthe reason"):
         await program.ready(_never)
 
 
@@ -45,7 +45,7 @@ async def test_a_program_that_never_answers_is_killed_with_its_children(tmp_path
             raise ConnectionError
 
     await program.ready(has_a_child)
-    with pytest.raises(PartFailed, match="did not answer"):
+    with pytest.raises(ProgramFailed, match="did not answer"):
         await program.ready(_never, within=0.1)
     child = int(program.log())
     with trio.fail_after(30):
@@ -70,7 +70,7 @@ async def test_a_stop_that_is_ignored_becomes_a_kill(tmp_path: Path) -> None:
 async def test_children_that_outlive_a_program_end_with_it(tmp_path: Path) -> None:
     program = Program(argv=("sh", "-c", "sleep 1000 & echo $!"), folder=tmp_path)
     program.start()
-    with pytest.raises(PartFailed, match="ended with status 0"):
+    with pytest.raises(ProgramFailed, match="ended with status 0"):
         await program.ready(_never)
     with trio.fail_after(30):
         while executes(int(program.log())):  # noqa: ASYNC110 nobody tells us
@@ -80,10 +80,10 @@ async def test_children_that_outlive_a_program_end_with_it(tmp_path: Path) -> No
 async def test_a_program_that_runs_is_not_started_twice_and_one_that_does_not_gets_no_signal(tmp_path: Path) -> None:
     program = Program(argv=("sleep", "1000"), folder=tmp_path)
     program.start()
-    with pytest.raises(PartFailed, match="sleep is running already"):
+    with pytest.raises(ProgramFailed, match="sleep is running already"):
         program.start()
     program.kill()
-    with pytest.raises(PartFailed, match="sleep is not running"):
+    with pytest.raises(ProgramFailed, match="sleep is not running"):
         program.freeze()
     assert program.returncode == -signal.SIGKILL
 
@@ -115,12 +115,12 @@ async def test_program_dies_with_its_parent(tmp_path: Path) -> None:
 
 
 async def test_a_lost_port_is_tried_again_and_other_failures_are_not(tmp_path: Path) -> None:
-    outcomes: list[Exception] = [PortTaken(), PortTaken(), PartFailed("broken")]
+    outcomes: list[Exception] = [PortTaken(), PortTaken(), ProgramFailed("broken")]
 
     async def attempt() -> None:
         raise outcomes.pop(0)
 
-    with pytest.raises(PartFailed, match="broken"):
+    with pytest.raises(ProgramFailed, match="broken"):
         await on_free_ports(attempt)
     assert not outcomes
 

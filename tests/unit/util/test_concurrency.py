@@ -15,7 +15,7 @@ from acme_manager.util.concurrency import (
     run_in_background,
     unwrap_single_exception,
 )
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 
 async def test_a_single_failure_leaves_a_nursery_as_itself_and_keeps_its_cause() -> None:
@@ -99,7 +99,7 @@ async def test_map_concurrently_cancels_other_items_on_failure() -> None:
             raise LookupError("one")
         await trio.sleep_forever()
 
-    with trio.fail_after(PATIENCE), pytest.raises(LookupError, match="one"):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS), pytest.raises(LookupError, match="one"):
         await map_concurrently(work, range(3))
 
 
@@ -135,6 +135,6 @@ async def test_hanging_folder_times_out_without_blocking_other_folders() -> None
         for _ in range(5):  # more than it has threads
             with pytest.raises(OSError, match="does not respond"):
                 await run_folder_io_in_thread(Path("hung"), finished.wait, timeout=0.01)
-        assert await run_folder_io_in_thread(Path("fine"), str.upper, "done", timeout=PATIENCE) == "DONE"
+        assert await run_folder_io_in_thread(Path("fine"), str.upper, "done", timeout=WAIT_TIMEOUT_SECONDS) == "DONE"
     finally:
         finished.set()

@@ -108,7 +108,7 @@ ALICE, BOB = OwnerData("alice", "mine"), OwnerData("zqbob", "zq")
 
 
 @asynccontextmanager
-async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
+async def open_planted(*owners: OwnerData, **harness: Any) -> AsyncIterator[Api]:
     """Open a node on which all owners have the same kinds of data, and administrators have data of their own."""
     common = CommonConfig(
         rate_limit_enabled=True,
@@ -117,9 +117,9 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
             Plugin(name="plug", path=Path("/zqpath/plugin"), checksum="zqchecksum", env={"ZQVARIABLE": "zqhidden"}),
         ),
     )
-    async with open_api(common=common, **world) as api, audited(api):
+    async with open_api(common=common, **harness) as api, audited(api):
         with_limits(api.services.settings, "letsencrypt")
-        api.world.ca.said = replace(api.world.ca.said, account="https://ca.test/ouraccount")
+        api.harness.ca.said = replace(api.harness.ca.said, account="https://ca.test/ouraccount")
         api.services.issuer_health.record_check("test", None)
         _configure(api)
         issuer = IssuerParams(ca_dir_url="https://ca.test/planted", kid="zqkid<zqtag>", hmac="zqhidden")
@@ -130,7 +130,7 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
             fields={"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key", "RFC2136_TSIG_SECRET": "zqhidden"},
         )
         await api.services.issuer_settings.save_dns_credentials("planted", credentials)
-        add_private_ca(api.world.base, "private", RootOnlyEngine())
+        add_private_ca(api.harness.base, "private", RootOnlyEngine())
         planted = owners or (ALICE, BOB)
         for one in planted:
             await _plant(api, one)
@@ -139,7 +139,7 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
         receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
         await api.services.receivers.save_receiver("planted", lambda _: receiver)
         await api.services.activity.fetches.flush()
-        await api.world.base.collections.flush()  # or the first request would store the changes of the set-up
+        await api.harness.base.collections.flush()  # or the first request would store the changes of the set-up
         yield api
 
 
@@ -164,7 +164,7 @@ def _configure(api: Api) -> None:
 
 async def _plant(api: Api, things: OwnerData) -> None:
     mark, owner = things.mark, things.owner
-    world, services = api.world, api.services
+    harness, services = api.harness, api.services
     token = Token(
         id=mark("token"),
         token_hash=hash_secret("zqhidden"),
@@ -172,23 +172,23 @@ async def _plant(api: Api, things: OwnerData) -> None:
         scope=COMBINABLE_SCOPES,
         domains=("*" + things.domain("glob"), "*" + things.domain("issued")),
     )
-    world.state.tokens.put(token.id, token)
+    harness.state.tokens.put(token.id, token)
     machine = attrs.evolve(token, id=mark("machine"), scope=(Scope.READ,), purpose=f"host {things.domain('new')}")
-    world.state.tokens.put(machine.id, machine)
-    issued = await world.certificates.request(token, certificate_params(domain=things.domain("issued")))
+    harness.state.tokens.put(machine.id, machine)
+    issued = await harness.certificates.request(token, certificate_params(domain=things.domain("issued")))
     failing = _certificate(things)
-    world.state.publish_certificate(failing)
+    harness.state.publish_certificate(failing)
     to_buy = replace(issued.certificate, name=things.name, renewal_note=mark("label"))
     csr = csr_to_pem(create_csr(LEAF_KEY, to_buy.identifiers))
     await services.imports.csrs.store.put(
         PendingCsr(certificate=to_buy, csr=csr, private_key=key_to_pem(LEAF_KEY), created_at=to_buy.issued_at),
     )
-    world.state.publish_certificate(
+    harness.state.publish_certificate(
         certificate(things.domain("lost"), owner, issuer=mark("issuer"), serial=mark("number"))
     )
-    world.state.publish_renewal_state(failing.id.key, _renewal(failing, mark))
+    harness.state.publish_renewal_state(failing.id.key, _renewal(failing, mark))
     for key, attempts in _attempts(things, failing):
-        world.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
+        harness.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
     services.activity.reports.accept_report(owner, _report(things, failing.name))
     stranger = DiscoveryReportItem(
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")

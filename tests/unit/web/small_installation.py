@@ -12,10 +12,10 @@ from tests.unit.services.harness import certificate_params
 async def fill_small_installation(api: Api) -> None:
     """Add a token, a host, an endpoint, and three certificates: deployed, imported and expired."""
     api.token(username="default")
-    (token,) = api.world.state.tokens.records()
-    issued = (await api.world.certificates.request(token, certificate_params(domain="www.example"))).certificate
-    api.world.state.publish_certificate(certificate("pay.example", "default", issuer="imported", imported=True))
-    api.world.state.publish_certificate(certificate("old.example", "default", issuer="test", age=91))
+    (token,) = api.harness.state.tokens.records()
+    issued = (await api.harness.certificates.request(token, certificate_params(domain="www.example"))).certificate
+    api.harness.state.publish_certificate(certificate("pay.example", "default", issuer="imported", imported=True))
+    api.harness.state.publish_certificate(certificate("old.example", "default", issuer="test", age=91))
     served = ServedCertificateProbe(ok=True, fingerprint=issued.fingerprint)
     installed = InstalledCertificate(issuer="test", domain="www.example", fingerprint=issued.fingerprint, served=served)
     api.services.activity.reports.accept_report("default", AgentHostReport(host="web1", certificates=(installed,)))

@@ -21,7 +21,7 @@ from tests.unit.web.browser import administrator, owner
 
 async def issue_certificates(api: Api, clock: MovableClock, *owners: str) -> None:
     for name in owners:
-        await api.world.certificates.request(attrs.evolve(ALICE, username=name), certificate_params())
+        await api.harness.certificates.request(attrs.evolve(ALICE, username=name), certificate_params())
     clock.at = NOW + timedelta(hours=1)
 
 
@@ -101,8 +101,8 @@ async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
 async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice", "bob", "carol")
-        (first, *_) = api.world.state.certificates.records()
-        api.world.state.publish_certificate(replace(first, acme_account="a", acme_client="Caddy/2"))
+        (first, *_) = api.harness.state.certificates.records()
+        api.harness.state.publish_certificate(replace(first, acme_account="a", acme_client="Caddy/2"))
         admin = await administrator(api)
         scenarios = (await admin.get("operations")).id("scenarios")
         (link,) = (link for link in scenarios.all("a") if link.text == "Phase out an old key type")
@@ -145,7 +145,7 @@ async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
 async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice")
-        ((_, certificate),) = api.world.state.certificates.items()
+        ((_, certificate),) = api.harness.state.certificates.items()
         serials = [certificate.serial, *(f"{number:036x}" for number in range(1, 2501))]
         admin = await administrator(api)
         form = (await admin.get("operation-new")).form("operation-preview")
@@ -172,7 +172,7 @@ async def test_link_prefills_form_and_preview_links_back() -> None:
         assert preview.root.one("h1").text == "Nothing to renew"
         marked = await admin.submit((await admin.get("operation-new?kind=replace&ari=on")).form("operation-preview"))
         assert marked.root.one("h1").text == "Replace certificates marked for early renewal?"
-        api.world.ca.said = replace(api.world.ca.said, renewal_info=False)
+        api.harness.ca.said = replace(api.harness.ca.said, renewal_info=False)
         form = (await admin.get("operation-new?kind=replace&ari=on&issuers=test")).form("operation-preview")
         without_ari = await admin.submit(form)
         assert "None of your CAs announces upcoming revocations" in without_ari.said

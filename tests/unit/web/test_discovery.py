@@ -81,7 +81,7 @@ async def test_certificate_is_ignored_with_reason_until_a_date() -> None:
 
 async def test_report_token_cannot_read_and_other_tokens_can_report() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(domain="www.example.com", issuer="test"))
+        await api.harness.certificates.request(ALICE, certificate_params(domain="www.example.com", issuer="test"))
         found = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "a:443"}]}
         for scope, seen in ((Scope.REPORT, 0), (Scope.READ, 1)):
             headers = api.token(scope)
@@ -99,7 +99,7 @@ async def test_certificate_with_a_managed_successor_is_called_replaced() -> None
     async with open_api() as api:
         alice = await owner(api)
         await alice.submit((await alice.get("findings-add")).form("findings-add"), text=pem(SHOP))
-        await api.world.certificates.request(
+        await api.harness.certificates.request(
             ALICE, certificate_params(domain="shop.example.com", san="www.shop.example.com")
         )
         (row,) = (await alice.get("findings")).id("discovery-list").one("tbody").all("tr")

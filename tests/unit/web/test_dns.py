@@ -246,7 +246,7 @@ async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
 async def test_dns_alerts_are_shown_first_to_affected_owners() -> None:
     async with open_api() as api:
         for one in (certificate("a.example", issuer="test"), certificate("b.example", issuer="test", owner="bob")):
-            api.world.state.publish_certificate(one)
+            api.harness.state.publish_certificate(one)
         fail(api, "alice/test/c.example", "the zone is not ours", "unknown_zone")
         fail(api, "bob/test/d.example", "too many", "rate_limit")
         admin = await administrator(api)
@@ -260,7 +260,7 @@ async def test_dns_alerts_are_shown_first_to_affected_owners() -> None:
 def fail(api: Api, key: str, error: str, cause: str) -> None:
     """Record a failed request."""
     record = {"outcome": "failed", "began": "2026-11-24T12:00:00Z", "reason": "requested", "error": error}
-    api.world.cluster.put(f"attempt/{key}", json.dumps([record | {"cause": cause}]).encode())
+    api.harness.cluster.put(f"attempt/{key}", json.dumps([record | {"cause": cause}]).encode())
 
 
 async def test_records_are_counted_by_provider() -> None:

@@ -23,7 +23,7 @@ from tests.unit.web.browser import Browser, Element, Page, administrator, owner
 
 
 def settings_of(api: Api) -> Settings:
-    return api.world.base.context.settings
+    return api.harness.base.context.settings
 
 
 def issuer_rows(page: Page) -> dict[str, Element]:
@@ -38,8 +38,8 @@ async def open_issuer_page(browser: Browser, name: str) -> Element:
 
 async def test_page_shows_status_and_features_of_each_issuer() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(certificate("a.example", issuer="test"))
-        api.world.issuer_health.record_check("test", None)
+        api.harness.state.publish_certificate(certificate("a.example", issuer="test"))
+        api.harness.issuer_health.record_check("test", None)
         admin = await administrator(api)
         rows = issuer_rows(await admin.get("issuers"))
         assert [row.text for row in rows.values()] == [
@@ -59,7 +59,7 @@ async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> N
         assert "root certificate" not in (await open_issuer_page(admin, "test")).text
         private_ca = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
         settings_of(api).apply_config(attrs.evolve(config, issuers={"test": private_ca}))
-        vars(api.services)["private_cas"] = RecordingPrivateCas(api.world.cluster)
+        vars(api.services)["private_cas"] = RecordingPrivateCas(api.harness.cluster)
         page = await open_issuer_page(admin, "test")
         for element in (page, issuer_rows(await admin.get("issuers"))["test"]):
             assert "Private CA" in element.text
@@ -77,12 +77,12 @@ async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> N
 
 async def test_issuer_error_is_shown_with_fallback_ca() -> None:
     async with open_api(fallback={"spare": MemoryCa()}) as api:
-        api.world.issuer_health.record_check("test", None)
-        api.world.issuer_health.record_check("test", AcmeDirectoryUnavailable("no such host"))
+        api.harness.issuer_health.record_check("test", None)
+        api.harness.issuer_health.record_check("test", AcmeDirectoryUnavailable("no such host"))
         test = await open_issuer_page(await administrator(api), "test")
         for words in ("Unavailable", "no such host", "The CA was last healthy", "can fail over to: spare"):
             assert words in test.text
-        api.world.issuer_health.record_check("test", None, withdrawn={"tlsclient": 2})
+        api.harness.issuer_health.record_check("test", None, withdrawn={"tlsclient": 2})
         test = await open_issuer_page(await administrator(api), "test")
         assert "no longer offers the profile 'tlsclient': 2 certificates can't be renewed" in test.text
 
@@ -92,11 +92,11 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         with_limits(settings_of(api), "letsencrypt")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
         for _ in range(5):
-            record_issuance(api.world.budgets, "test", www)
+            record_issuance(api.harness.budgets, "test", www)
         refusal = IssuerRateLimited(
             "too many", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many new orders"), 600.0
         )
-        api.world.budgets.record_failure("test", [parse_identifier("b.example.com")], refusal)
+        api.harness.budgets.record_failure("test", [parse_identifier("b.example.com")], refusal)
         admin = await administrator(api)
         test = await open_issuer_page(admin, "test")
         for words in (
@@ -119,7 +119,7 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
 
 async def test_token_sees_allowed_issuers_and_own_counts() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(certificate("a.example", issuer="test"))
+        api.harness.state.publish_certificate(certificate("a.example", issuer="test"))
         for issuers, seen in (((), ["bare", "test"]), (("te*",), ["test"]), (("nothing",), [])):
             bob = await owner(api, username=f"bob{len(seen)}", issuers=issuers)
             page = await bob.get("issuers")

@@ -19,8 +19,8 @@ LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_lim
 def order(api: Api, owner: str, domain: str, times: int = 1) -> None:
     requested = Certificate(owner=owner, issuer="test", domain=domain)
     for _ in range(times):
-        with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), requested):
-            api.world.progress.publish_step(requested.id, IssuanceStep.PRESENTED)
+        with api.harness.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), requested):
+            api.harness.progress.publish_step(requested.id, IssuanceStep.PRESENTED)
 
 
 @pytest.mark.usefixtures("full_layout")

@@ -17,7 +17,7 @@ JSON = {"Accept": "application/json"}
 
 async def make(api: Api, *owners: str) -> None:
     for owner in owners:
-        await api.world.certificates.request(attrs.evolve(ALICE, username=owner), certificate_params())
+        await api.harness.certificates.request(attrs.evolve(ALICE, username=owner), certificate_params())
 
 
 @pytest.mark.parametrize("page", ["", "certificates", "tokens", "ratelimits"])

@@ -20,7 +20,7 @@ def add_sample_data(api: Api) -> None:
         certificate("old.example", san="grafana-old.example", age=100),
         certificate("shop.example", name="grafana"),
     ):
-        api.world.state.publish_certificate(one)
+        api.harness.state.publish_certificate(one)
     installed = InstalledCertificate(issuer="le", domain="wiki.staging.example", fingerprint="x")
     api.services.activity.reports.accept_report(
         "alice", AgentHostReport(host="lb-7", version="1", certificates=(installed,))
@@ -82,7 +82,7 @@ async def test_search_suggests_corrections(autojump_clock: object) -> None:
 async def test_truncated_results_link_to_the_full_list() -> None:
     async with open_api() as api:
         for number in range(20):
-            api.world.state.publish_certificate(certificate(f"{number:02}.web.example"))
+            api.harness.state.publish_certificate(certificate(f"{number:02}.web.example"))
         admin = await administrator(api)
         page = await admin.get("find?q=web")
         *first, last = hits(page)["Certificates"]
@@ -93,8 +93,8 @@ async def test_truncated_results_link_to_the_full_list() -> None:
 async def test_name_matches_rank_before_serial_number_matches() -> None:
     async with open_api() as api:
         for number in range(10):
-            api.world.state.publish_certificate(certificate(f"{number}.example", serial=f"a0012{number}"))
-        api.world.state.publish_certificate(certificate("www-0012.example"))
+            api.harness.state.publish_certificate(certificate(f"{number}.example", serial=f"a0012{number}"))
+        api.harness.state.publish_certificate(certificate("www-0012.example"))
         admin = await administrator(api)
         assert hits(await admin.get("find?q=0012"))["Certificates"][0].startswith("www-0012.example")
 
@@ -114,7 +114,7 @@ async def test_results_and_suggestions_respect_permissions() -> None:
 
 async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() -> None:
     async with open_api() as api:
-        issued_record = await api.world.certificates.request(ALICE, certificate_params())
+        issued_record = await api.harness.certificates.request(ALICE, certificate_params())
         shown = (
             x509.load_pem_x509_certificate(issued_record.cert.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
         )

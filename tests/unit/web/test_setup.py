@@ -50,7 +50,7 @@ async def test_issuer_in_use_is_deleted_only_after_its_impact_was_shown() -> Non
         admin = await administrator(api)
         await fill_in(admin, "issuer-edit?ca=other", **ISSUER)
         form = await admin.open_confirmation(await admin.get("issuer?name=lab"), "issuer-delete")
-        await api.world.certificates.request(ALICE, certificate_params(issuer="lab", domain="new.example"))
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="lab", domain="new.example"))
         refused = await admin.submit(form, typed="lab")
         assert refused.status == 409
         assert "new.example" in refused.id("impact").text
@@ -91,7 +91,9 @@ async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         await fill_in(admin, "dns-credentials-edit?provider=rfc2136", **CREDENTIALS)
-        await api.world.certificates.request(ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto"))
+        await api.harness.certificates.request(
+            ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto")
+        )
         refused = await fill_in(admin, "dns-credentials-edit?edited=lab.example", zones="other.example")
         assert "Confirm this change" in refused.said
         assert refused.body.index('id="impact"') < refused.body.index(f'name="{SECRET_INPUT}"')
@@ -156,7 +158,7 @@ async def test_pages_describe_an_automatic_challenge_and_an_invalid_label_in_pla
     async with open_api() as api:
         admin = await administrator(api)
         await fill_in(admin, "issuer-edit?ca=other", **ISSUER)
-        await api.world.certificates.request(ALICE, certificate_params(issuer="lab"))
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="lab"))
         assert "No challenge" not in (await admin.get("inventory")).text
         request = {"owner": "alice", "issuer": "lab", "domain": "lab.example", "labels": "cost-center=1"}
         refused = await fill_in(admin, "certificate-request", **request)
@@ -166,8 +168,8 @@ async def test_pages_describe_an_automatic_challenge_and_an_invalid_label_in_pla
 
 async def test_order_history_names_a_single_sign_on_user_without_the_internal_prefix() -> None:
     async with open_api() as api:
-        certificate = (await api.world.certificates.request(ALICE, certificate_params(name="www"))).certificate
-        await api.world.certificates.renew(certificate.id, "requested by token oidc anna")
+        certificate = (await api.harness.certificates.request(ALICE, certificate_params(name="www"))).certificate
+        await api.harness.certificates.renew(certificate.id, "requested by token oidc anna")
         admin = await administrator(api)
         assert "requested by anna" in (await admin.get("certificate?owner=alice&name=www&tab=history")).body
 
@@ -176,7 +178,9 @@ async def test_confirmation_step_is_not_audited() -> None:
     async with open_audited() as api:
         admin = await administrator(api)
         await fill_in(admin, "dns-credentials-edit?provider=rfc2136", **CREDENTIALS)
-        await api.world.certificates.request(ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto"))
+        await api.harness.certificates.request(
+            ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto")
+        )
         preview = await fill_in(admin, "dns-credentials-edit?edited=lab.example", zones="other.example")
         await admin.submit(preview.form("dns-credentials-edit"))
         found = await api.services.audit.search(AuditSearchCriteria(action="dns_credentials.change"), limit=9)

@@ -12,7 +12,7 @@ from acme_manager.ports.storage import VersionedValue
 from acme_manager.util.concurrency import run_in_background
 from acme_manager.workers.leader import LeaderTermRunner
 from tests.unit.services.cleanup.harness import WEB, open_cleaning, put, secret
-from tests.unit.services.harness import open_world, worker_runs
+from tests.unit.services.harness import open_harness, worker_runs
 from tests.unit.services.state.snapshots import storage_with_snapshot
 
 
@@ -39,7 +39,7 @@ async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_
 )
 async def test_new_leader_continues_the_previous_cleanup_schedule(ago: timedelta, waits: float) -> None:
     async with open_cleaning() as harness:
-        harness.world.cluster.put("cleanup", str(to_unix_milliseconds(harness.clock.at - ago)).encode())
+        harness.harness.cluster.put("cleanup", str(to_unix_milliseconds(harness.clock.at - ago)).encode())
         assert harness.cleanup.initial_delay_seconds() == waits
 
 
@@ -56,28 +56,28 @@ async def test_deletions_are_retained_after_a_snapshot_start_until_reconciliatio
         await trio.sleep(1)
         return await get(key, version)
 
-    async with open_world(storage, lead=False, load=False) as world:
+    async with open_harness(storage, lead=False, load=False) as harness:
         runs = worker_runs()
         leader = LeaderTermRunner(
-            cluster=world.cluster,
-            state=world.state,
-            jobs=world.jobs,
-            reconciler=world.reconciler,
+            cluster=harness.cluster,
+            state=harness.state,
+            jobs=harness.jobs,
+            reconciler=harness.reconciler,
             worker_runs=runs,
             on_reconciled=compared.append,
             reconcile_interval=1800,
         )
         with capture_logs() as logs:
             async with run_in_background(lambda: leader(5)):
-                await world.state.loaded.wait()
-                assert (len(world.state.certificates), compared) == (20, [])
+                await harness.state.loaded.wait()
+                assert (len(harness.state.certificates), compared) == (20, [])
                 monkeypatch.setattr(storage, "get", slow_get)
                 await trio.sleep(10)
                 (run,) = runs.latest_runs()
                 assert run.under_way
                 assert run.figures["certificates in total"] == 20
                 await trio.sleep(120)
-                assert (len(world.state.certificates), compared) == (19, [5])
+                assert (len(harness.state.certificates), compared) == (19, [5])
                 (run,) = runs.latest_runs()
                 assert not run.under_way
                 assert run.figures["certificates that differed"] == 1

@@ -18,7 +18,7 @@ import dns.update
 import trio
 
 from tests.support.faults import Reply, Request
-from tests.support.program import PATIENCE, Address
+from tests.support.program import WAIT_TIMEOUT_SECONDS, Address
 
 Item = TypeVar("Item")
 Publisher = Callable[[str, str, Sequence[str]], Awaitable[None]]
@@ -168,5 +168,5 @@ async def publish_txt(server: Address, key: dns.tsig.Key, zone: str, name: str, 
     update.delete(name, "TXT")
     for value in values:
         update.add(name, 1, "TXT", quote_txt(value))
-    response = await dns.asyncquery.tcp(update, server[0], port=server[1], timeout=PATIENCE)
+    response = await dns.asyncquery.tcp(update, server[0], port=server[1], timeout=WAIT_TIMEOUT_SECONDS)
     assert response.rcode() == dns.rcode.NOERROR, response

@@ -13,7 +13,7 @@ import trio
 from acme_manager.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.faults import FaultProxy, converse
-from tests.support.program import LOOPBACK, PATIENCE
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 from tests.support.servers.dns_mocks.base import DnsApiMock
 
 
@@ -54,7 +54,7 @@ async def serve_mock(mock: DnsApiMock, folder: Path) -> AsyncIterator[MockProxy]
 
 async def _receive_target(stream: trio.SocketStream) -> str:
     head = b""
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async for chunk in stream:
             head += chunk
             if b"\r\n\r\n" in head:

@@ -33,7 +33,7 @@ class Site:
         return {change["name"]: change for change in result.json()["changes"]}
 
     def list_certificates(self):
-        return sorted(key for key, _ in self.server.api.world.state.certificates.items())
+        return sorted(key for key, _ in self.server.api.harness.state.certificates.items())
 
 
 @asynccontextmanager

@@ -132,7 +132,7 @@ async def test_prune_deletes_only_what_the_format_describes():
             Certificate(owner="acme-server", name="api.tls", issuer="test", domain="c.example"),
         ]
         for certificate in foreign:
-            site.server.api.world.state.certificates.put(certificate.key, certificate)
+            site.server.api.harness.state.certificates.put(certificate.key, certificate)
         empty = "version: 1\nteams: []\ntokens: []\ncertificates: []\n"
         assert await site.apply(empty) == {}
         assert await site.apply("version: 1\n", "--prune") == {}

@@ -84,6 +84,6 @@ async def test_every_export_matches_its_server(seed):
 async def test_export_warns_about_a_moved_certificate() -> None:
     async with open_site() as site:
         await site.apply("{version: 1, certificates: [{owner: web, name: www, issuer: test, domain: a.example}]}")
-        certificates = site.server.api.world.state.certificates
+        certificates = site.server.api.harness.state.certificates
         certificates.put("web/www", replace(certificates.get("web/www"), moved_to="other"))
         assert "web/www was moved, and is renewed by 'other'" in (await site.run("export")).stderr

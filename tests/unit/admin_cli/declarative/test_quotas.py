@@ -48,7 +48,7 @@ async def test_failed_swap_restores_the_pruned_certificate():
 
     async with open_site() as site:
         await site.apply(format_file(declare("a"), declare("b")))
-        site.server.api.world.ca._before = refuse
+        site.server.api.harness.ca._before = refuse
         result = await site.run("apply", format_file(declare("c"), declare("d")), "--yes", "--prune")
         assert (result.exit_code, result.stderr.count("it was restored")) == (1, 1), result.stderr
         assert site.list_certificates() == ["web/a", "web/b"]

@@ -48,7 +48,7 @@ async def test_certificate_keeps_its_key_and_stays_revocable_through_renames():
 
         assert len(await entries(api, "?action=certificate.rename")) == 8
         await api.client.delete("/api/v1/certificate/test/a.example?owner=shop&revoke=true", headers=ADMIN)
-        assert len(api.world.ca.revoked) == len(api.world.ca.placed) == 2
+        assert len(api.harness.ca.revoked) == len(api.harness.ca.placed) == 2
 
 
 @pytest.mark.parametrize("failing_operation", ["put", "purge"])
@@ -61,7 +61,7 @@ async def test_interrupted_rename_loses_nothing_and_is_completed(failing_operati
         before = await read_key_and_serial(site, "web/old")
         text = describe("owner: web, name: new, moved_from: web/old, labels: {a: b}")
         with monkeypatch.context() as patch:
-            patch.setattr(site.server.api.world.storage, failing_operation, deny)
+            patch.setattr(site.server.api.harness.storage, failing_operation, deny)
             result = await site.run("apply", text, "--yes", "--prune", "--json")
         assert [change["status"] for change in result.json()["changes"]] == ["failed", "skipped"]
         assert await read_key_and_serial(site, "web/old") == before
@@ -172,7 +172,7 @@ async def test_plan_says_how_to_keep_an_imported_certificate_that_renews_automat
     async with open_site() as site:
         text = describe(keys).replace("max_certificates: 1", "max_certificates: 3")
         await site.apply(text.replace("a.example", "b.example"))
-        certificates = site.server.api.world.state.certificates
+        certificates = site.server.api.harness.state.certificates
         ((_, issued),) = certificates.items()
         automated = replace(issued, domain="a.example", issuer="imported", moved_to="test")
         certificates.put(automated.key, automated)

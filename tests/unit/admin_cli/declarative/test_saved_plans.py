@@ -72,7 +72,7 @@ async def test_plan_is_refused_by_another_server(tmp_path):
 
     async def set_cluster_id(site, cluster_id, version):
         path = keys.IDENTITY.build_path(site.services.access.teams.deps.certificate_prefix)
-        await site.server.api.world.storage.put(
+        await site.server.api.harness.storage.put(
             path, identity_to_json(StorageIdentity(id=cluster_id)), expected=version
         )
 

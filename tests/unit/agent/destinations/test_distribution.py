@@ -21,7 +21,7 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import run_in_background
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.destinations.devices import Device, device, noted, program_in
 from tests.unit.agent.harness import Host, fill, host
 
@@ -436,7 +436,7 @@ async def test_unresponsive_device_blocks_only_its_own_deployment(host: Host, mo
         await runner.plan_and_apply()
         assert host.server.stored[NAME].cert in host.text("ca/fw.example.com.crt")
         fw.become("well")
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             while host.server.stored[NAME].cert not in (fw.folder / "served.pem").read_text():  # noqa: ASYNC110 no event
                 await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
@@ -541,7 +541,7 @@ async def test_running_deployment_is_not_mistaken_for_an_interrupted_one(
         runner = host.runner()
         async with trio.open_nursery() as runner.delivery_scheduler.nursery:
             await runner.plan_and_apply()
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(WAIT_TIMEOUT_SECONDS):
                 while not slow.runs:  # noqa: ASYNC110 a program writes that
                     await trio.sleep(0.01)
             await runner.plan_and_apply()

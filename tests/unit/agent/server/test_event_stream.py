@@ -94,7 +94,7 @@ async def test_renewal_is_installed_immediately_on_any_path(open_host, behaviors
         for pause in (40, 100, 700):
             await trio.sleep(pause)
             previous = (folder / "example.com.crt").read_text()
-            await node.api.world.certificates.renew(CERTIFICATE, "due")
+            await node.api.harness.certificates.renew(CERTIFICATE, "due")
             await trio.sleep(2)
             assert (folder / "example.com.crt").read_text() != previous
         if "direct" not in behaviors:
@@ -128,7 +128,7 @@ async def test_idle_agent_learns_that_its_token_is_due_for_renewal(open_host, mo
 
 async def test_agent_with_a_revoked_token_does_not_rely_on_its_kept_list(open_host, autojump_clock):
     async with open_host() as (node, requests, _):
-        node.api.world.state.tokens.remove("t-alice-")
+        node.api.harness.state.tokens.remove("t-alice-")
         await trio.sleep(300)
         assert requests[LIST]
 

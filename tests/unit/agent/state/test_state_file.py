@@ -18,7 +18,7 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState, parse_state_file
 from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file
 from acme_manager.domain.certificates.certificate import Certificate
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.format_1_host import FOLDER, move_in
 from tests.unit.agent.harness import Host, host
 
@@ -92,12 +92,12 @@ async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monke
     def hold() -> None:
         with lock_folder(tmp_path):
             held.set()
-            release.wait(PATIENCE)
+            release.wait(WAIT_TIMEOUT_SECONDS)
 
     held = threading.Event()
     holder = threading.Thread(target=hold)
     holder.start()
-    held.wait(PATIENCE)
+    held.wait(WAIT_TIMEOUT_SECONDS)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(state_file.set_entry, "a", entry)
         await trio.testing.wait_all_tasks_blocked()

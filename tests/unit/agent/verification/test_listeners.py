@@ -14,7 +14,7 @@ import trio.testing
 from acme_manager.agent.verification import listeners, service_config
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
 from tests.support.namespace_hosts import why_no_hosts
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
 ID = "0123456789ab" + "c" * 52
@@ -202,6 +202,6 @@ async def test_file_read_is_detected_under_another_path(tmp_path: Path) -> None:
         readers.watch_certificate_files("www", [tmp_path / "host/www.crt"])
         script = "mount --bind host container; cat container/www.crt"
         await trio.run_process(["unshare", "--mount", "sh", "-ec", script], cwd=tmp_path, capture_stdout=True)
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             assert await receive.receive() == "www"
         nursery.cancel_scope.cancel()

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
 
@@ -47,14 +47,16 @@ def test_hanging_config_counts_as_a_reference_and_blocks_one_search(
     monkeypatch.setattr(service_config, "_SEARCH_TIMEOUT_SECONDS", 0.01)
     with monkeypatch.context() as away:
         away.setattr(
-            service_config, "_read_small_file_or_empty", lambda path: bytes(reads.append(path) or drive.wait(PATIENCE))
+            service_config,
+            "_read_small_file_or_empty",
+            lambda path: bytes(reads.append(path) or drive.wait(WAIT_TIMEOUT_SECONDS)),
         )
         for _ in range(3):
             assert service_config.find_config_file_referencing([key]) == service_config.SEARCH_TIMED_OUT
         assert len(reads) == 1
         drive.set()
-        service_config._HUNG_SEARCHES[0].join(PATIENCE)
-    monkeypatch.setattr(service_config, "_SEARCH_TIMEOUT_SECONDS", PATIENCE)
+        service_config._HUNG_SEARCHES[0].join(WAIT_TIMEOUT_SECONDS)
+    monkeypatch.setattr(service_config, "_SEARCH_TIMEOUT_SECONDS", WAIT_TIMEOUT_SECONDS)
     assert service_config.find_config_file_referencing([key]) == ""
 
 

@@ -100,19 +100,19 @@ async def test_other_spelling_of_an_issuer_inherits_no_grant():
 
 async def test_no_identity_is_stored_while_an_older_release_runs(monkeypatch):
     async with open_api() as api:
-        monkeypatch.setattr(api.world.base.ring, "get_data_format", lambda: formats.OBJECT_IDENTITIES - 1)
+        monkeypatch.setattr(api.harness.base.ring, "get_data_format", lambda: formats.OBJECT_IDENTITIES - 1)
         for _ in range(2):
             await send(api, "PUT /issuers/ca", 201, SAME_CA)
             await send(api, "PUT /team/shop", 204, {"issuers": ["ca"]})
-            assert "issuer_uids" not in str(await api.world.storage.get(keys.TEAM.build_path("certificates", "shop")))
+            assert "issuer_uids" not in str(await api.harness.storage.get(keys.TEAM.build_path("certificates", "shop")))
             await send(api, "DELETE /team/shop", 204)
             await send(api, "DELETE /issuers/ca", 204)
-        assert not await api.world.storage.list(keys.OBJECT_IDENTITY.build_path("certificates"))
+        assert not await api.harness.storage.list(keys.OBJECT_IDENTITY.build_path("certificates"))
 
 
 async def test_keys_of_a_deleted_team_go_to_other_groups_only_after_a_confirmation():
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         for _ in ("the first team", "a successor with the same groups"):
             await send(api, "PUT /team/alice", 204, {"groups": ["old"]})
             await send(api, "DELETE /team/alice", 204)
@@ -158,7 +158,7 @@ async def test_reserved_dns_credentials_and_pending_csrs_need_a_confirmation():
 @pytest.mark.parametrize(("revoke", "status"), [("true", 204), ("false", 409)])
 async def test_deleted_certificate_needs_a_confirmation_only_if_it_is_restorable(revoke, status):
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(name="www"))
+        await api.harness.certificates.request(ALICE, certificate_params(name="www"))
         await send(api, f"DELETE /certificate/www?owner=alice&revoke={revoke}", 204)
         await delete_team_of_alice(api)
         await send(api, "PUT /team/alice", status, {"groups": ["new"]})
@@ -167,7 +167,7 @@ async def test_deleted_certificate_needs_a_confirmation_only_if_it_is_restorable
 @pytest.mark.parametrize("old_groups", [[], ["old"]])
 async def test_successor_without_groups_needs_the_confirmation_for_its_first_new_group(old_groups):
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         await delete_team_of_alice(api, old_groups)
         for groups in ([], old_groups, []):
             await send(api, "PUT /team/alice", 204, {"groups": groups})
@@ -184,7 +184,7 @@ async def test_own_certificates_of_a_successor_need_no_confirmation():
     async with open_api() as api:
         await delete_team_of_alice(api)
         await send(api, "PUT /team/alice", 204, {})
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         await send(api, "PUT /team/alice", 204, {"groups": ["new"]})
 
 
@@ -197,7 +197,7 @@ async def test_existing_team_inherits_on_the_command_line():
 
 async def test_successor_learns_who_revoked_a_certificate_only_after_a_confirmation(monkeypatch):
     async with open_audited() as api:
-        await api.world.certificates.request(ALICE, certificate_params(name="www"))
+        await api.harness.certificates.request(ALICE, certificate_params(name="www"))
         await send(api, "DELETE /certificate/www?owner=alice&revoke=true", 204)
         await delete_team_of_alice(api)
         later = FixedClock().now() + timedelta(seconds=1)

@@ -61,7 +61,7 @@ async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
     async with open_api() as api:
         assert await put(api, {"issuers": ["tset"]}) == 400
         assert await put(api, {"issuers": ["te*"]}) == 204
-        await api.world.base.collections.open(TEAMS).edit("shop", lambda _: Team(issuers=("retired",)))
+        await api.harness.base.collections.open(TEAMS).edit("shop", lambda _: Team(issuers=("retired",)))
         assert await put(api, {"issuers": ["retired", "test"]}) == 204
 
 

@@ -111,7 +111,7 @@ async def test_rotation_is_audited_and_honours_if_match():
 
 async def test_the_creator_is_not_stored_while_older_nodes_run(monkeypatch):
     async with open_api() as api:
-        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: formats.TOKEN_CREATORS - 1)
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.TOKEN_CREATORS - 1)
         token, _ = await api.services.access.tokens.create_token(
             RESTRICTED, origin=CredentialOrigin.for_administrator("oidc anna")
         )

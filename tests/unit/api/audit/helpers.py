@@ -17,7 +17,7 @@ BODY = {"domain": "a.example", "issuer": "test"}
 @asynccontextmanager
 async def audited(api: Api) -> AsyncIterator[None]:
     """Run the leader's audit log task in the background."""
-    async with run_in_background(lambda: api.world.audit(1)):
+    async with run_in_background(lambda: api.harness.audit(1)):
         await trio.testing.wait_all_tasks_blocked()
         yield
 

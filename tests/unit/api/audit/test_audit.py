@@ -223,7 +223,7 @@ async def test_repeated_rejections_are_recorded_once() -> None:
 @pytest.mark.parametrize("leads", [True, False])
 async def test_invalid_api_key_on_read_is_logged_by_every_node(*, leads: bool) -> None:
     async with open_api() as api:
-        api.world.cluster.leading = leads
+        api.harness.cluster.leading = leads
         with structlog.testing.capture_logs() as logged:
             for path in ("/api/v1/token", "/api/v1/issuers"):
                 assert (await api.client.get(path, headers={"X-API-Key": "guess"})).status_code == 401
@@ -261,7 +261,7 @@ async def test_leader_records_source_of_forwarded_request() -> None:
     async with open_server() as leader, audited(leader.api):
         follower = Follower(leader.url)
         members = [{"name": follower.name, "address": "127.0.0.1:7946"}]
-        leader.api.world.cluster.describe_members = lambda: members  # type: ignore[method-assign]
+        leader.api.harness.cluster.describe_members = lambda: members  # type: ignore[method-assign]
         async with open_server(replaced={"cluster": follower}) as forwarding_node:
             headers = leader.api.token() | {"X-Forwarded-For": "203.0.113.9"}
             transport = httpx.AsyncHTTPTransport(local_address="127.0.0.7")
@@ -294,7 +294,7 @@ async def test_next_leader_does_not_record_the_request_that_it_has_forwarded(mon
 
 async def test_request_succeeds_when_audit_recording_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        monkeypatch.setattr(api.world.audit, "record_once", None)
+        monkeypatch.setattr(api.harness.audit, "record_once", None)
         with structlog.testing.capture_logs() as logged:
             created = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         assert created.status_code == 201
@@ -303,7 +303,7 @@ async def test_request_succeeds_when_audit_recording_fails(monkeypatch: pytest.M
 
 async def test_write_rejected_without_leader_is_not_audited() -> None:
     async with open_api() as api:
-        api.world.cluster.leading = False
+        api.harness.cluster.leading = False
         with structlog.testing.capture_logs() as logged:
             response = await api.client.post(
                 "/api/v1/certificate", json=BODY, headers=api.token() | {"X-Acme-Manager-Hop": "other"}

@@ -47,7 +47,7 @@ async def test_workers_change_user_data_only_inside_an_audited_change(
     async with open_filled_node(4) as node:
         name = "host0.example"
         unbound = token_params(username=OWNER, purpose=f"host {name}", domains=(name,), issuers=("test",))
-        await node.api.world.tokens.create_token(unbound, host=name)
+        await node.api.harness.tokens.create_token(unbound, host=name)
         monkeypatch.setattr(GuardedStorage, "_guard_and_report_change", observe_change)
         for worker in node.workers:
             with suppress(Unavailable):

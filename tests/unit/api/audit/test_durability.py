@@ -83,10 +83,10 @@ async def test_returned_key_is_recorded_once_after_a_failover(
         serial = (await response.get_json())["serial"]
         _, remains = storage.copies[-1]
         async with audited(api):
-            final_entries = api.world.audit.recent_entries_for_action("certificate.request")
+            final_entries = api.harness.audit.recent_entries_for_action("certificate.request")
     async with open_api(storage=storage if successor_has_final_entry else remains) as successor, audited(successor):
         for _ in range(2):  # the former leader returns, and repeats its delivery
-            await successor.world.audit.outbox.inbox.submit_batch(final_entries, redelivered=True)
+            await successor.harness.audit.outbox.inbox.submit_batch(final_entries, redelivered=True)
             await trio.sleep(60)
         for action in ("key.read", "certificate.issue"):
             found = await entries(successor, f"?action={action}")
@@ -153,9 +153,9 @@ async def test_interrupted_revocation_is_reported_until_it_has_its_entry() -> No
         for path, remains in storage.copies
         if path == WRITE_AHEAD and ((await remains.get(path)).value or {})["revocations"]
     ]
-    async with open_api(storage=remains, ca=api.world.ca, load=False) as waiting:
-        assert (await waiting.world.audit.verify_hash_chain()).unconfirmed_revocations == (issued["serial"],)
-    async with open_api(storage=remains, ca=api.world.ca) as successor, audited(successor):
+    async with open_api(storage=remains, ca=api.harness.ca, load=False) as waiting:
+        assert (await waiting.harness.audit.verify_hash_chain()).unconfirmed_revocations == (issued["serial"],)
+    async with open_api(storage=remains, ca=api.harness.ca) as successor, audited(successor):
         await successor.settle()
         (entry,) = await entries(successor, f"?action=certificate.revoke&q={issued['serial']}")
         result = await (await successor.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
@@ -182,8 +182,8 @@ async def test_entries_name_each_issued_and_revoked_certificate() -> None:
 async def test_restore_is_reported_as_a_gap() -> None:
     async with open_api() as api, audited(api):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
-    await record_restore(api.world.storage, "certificates", "tokens", NOW + timedelta(days=1))
-    async with open_api(storage=api.world.storage) as restored, audited(restored):
+    await record_restore(api.harness.storage, "certificates", "tokens", NOW + timedelta(days=1))
+    async with open_api(storage=api.harness.storage) as restored, audited(restored):
         result = await (await restored.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
         assert result["gaps"] == [
             {"since": "2026-11-24T12:00:00Z", "until": "2026-11-25T12:00:00Z", "cause": "storage was restored"}
@@ -201,11 +201,11 @@ async def test_restore_is_reported_as_a_gap() -> None:
 
 async def test_request_interrupted_before_its_first_write_keeps_its_entry(autojump_clock: MockClock) -> None:
     async with open_api() as api:
-        log = api.world.audit
+        log = api.harness.audit
         interrupted = log.build_entry(actor="API key", action="team.change", status=503, error=OUTCOME_UNKNOWN_ADVICE)
-        api.world.cluster.leading = False
+        api.harness.cluster.leading = False
         AuditedChange(log, lambda _status: interrupted).finish(interrupted)
         with trio.move_on_after(60):
             await log.run_outbox_and_throttle()
-    async with open_api(storage=api.world.storage) as successor, audited(successor):
+    async with open_api(storage=api.harness.storage) as successor, audited(successor):
         assert [entry["result"] for entry in await entries(successor)] == ["Unknown"]

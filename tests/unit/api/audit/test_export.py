@@ -27,7 +27,7 @@ async def fill(api: Api, count: int) -> None:
     """Record `count` entries, to exceed the part of the log that is replicated to every node."""
     for number in range(count):
         plant_entry(
-            api.world.audit,
+            api.harness.audit,
             action="token.create",
             actor="API key",
             object=f"{number}",
@@ -63,7 +63,7 @@ async def test_export_includes_entries_that_are_only_in_storage(autojump_clock: 
 async def test_owners_export_own_entries_with_formulas_escaped(autojump_clock: MockClock) -> None:
     async with open_api() as api, audited(api):
         for username in ("alice", "bob"):
-            plant_entry(api.world.audit, action="token.create", owner=username, object="x", detail="=1+1", status=201)
+            plant_entry(api.harness.audit, action="token.create", owner=username, object="x", detail="=1+1", status=201)
         own_export = await api.client.get(f"{EXPORT}?format=csv", headers=api.token())
         (row,) = csv.DictReader(io.StringIO(await own_export.get_data(as_text=True)))
         assert (row["owner"], row["detail"]) == ("alice", "'=1+1")
@@ -92,10 +92,10 @@ async def test_interrupted_export_fails_on_client(version: dict[str, bool]) -> N
     async with open_server() as server, audited(server.api):
         api = server.api
         for number in range(MAX_REPLICATED_ENTRIES + 500):
-            plant_entry(api.world.audit, action="token.create", object=f"{number}", status=201)
+            plant_entry(api.harness.audit, action="token.create", object=f"{number}", status=201)
             if number % 100 == 99:
-                await api.world.audit._try_store_pending()
-        real_search = api.world.audit.search
+                await api.harness.audit._try_store_pending()
+        real_search = api.harness.audit.search
         calls = 0
 
         async def fail_second_search(*arguments: object, **more: object) -> object:
@@ -105,7 +105,7 @@ async def test_interrupted_export_fails_on_client(version: dict[str, bool]) -> N
                 raise StorageUnavailable("sealed")
             return await real_search(*arguments, **more)  # type: ignore[arg-type]
 
-        api.world.audit.search = fail_second_search  # type: ignore[method-assign, assignment]
+        api.harness.audit.search = fail_second_search  # type: ignore[method-assign, assignment]
         async with server.client(**version) as client:
             with pytest.raises(httpx.RemoteProtocolError):
                 await client.get(EXPORT, headers=ADMIN)

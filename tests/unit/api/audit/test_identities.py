@@ -45,14 +45,14 @@ async def test_filters_find_a_revoked_token_by_name() -> None:
 
 @pytest.mark.parametrize("leads", [True, False])
 async def test_reads_with_a_revoked_token_are_recorded_once(leads: bool, autojump_clock: object) -> None:
-    async with open_audited() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+    async with open_audited() as api, run_in_background(api.harness.audit.run_outbox_and_throttle):
         token, headers = await create_token(api, "shop")
         await call(api, "DELETE", f"token/{token['id']}")
         not_a_token = {"Authorization": f"Bearer {encode_bearer_token('password', 'x')}"}
-        api.world.cluster.leading = leads
+        api.harness.cluster.leading = leads
         for sent in (headers, headers, not_a_token):
             assert (await api.client.get("/api/v1/certificate/web", headers=sent)).status_code == 401
-        api.world.cluster.leading = True
+        api.harness.cluster.leading = True
         await trio.sleep(60)
         (entry,) = await entries(api, "?action=token.refused")
         assert (entry["object"], entry["owner"], entry["detail"]) == (
@@ -73,10 +73,10 @@ async def test_actor_filter_finds_the_revocations_of_a_bulk_operation() -> None:
     async with open_audited() as api:
         await call(api, "POST", "certificate", api.token(), json=BODY)
         await call(api, "POST", "operations/renew", json={"ari": True})
-        (operation,) = api.world.state.open_operations
+        (operation,) = api.harness.state.open_operations
         with acting_for(describe_operation_origin(operation)):
-            stored = await api.world.certificates.get(CertificateId("alice", "test", "a.example"))
-            await api.world.removal.revocations.revoker.revoke(stored)
+            stored = await api.harness.certificates.get(CertificateId("alice", "test", "a.example"))
+            await api.harness.removal.revocations.revoker.revoke(stored)
         assert [(entry["action"], entry["actor_name"]) for entry in await entries(api, "?actor=API+key")] == [
             ("certificate.revoke", "this server for API key"),
             ("operation.start", "API key"),
@@ -111,9 +111,9 @@ async def test_work_of_an_operation_names_its_token() -> None:
         headers = api.token(token_name="ci", purpose="deploy job")
         await call(api, "POST", "certificate", headers, json=BODY)
         await call(api, "POST", "certificate/replace-key", headers, json=BODY)
-        (operation,) = api.world.state.open_operations
+        (operation,) = api.harness.state.open_operations
         with acting_for(describe_operation_origin(operation)):
-            await api.world.removal.delete(
+            await api.harness.removal.delete(
                 CertificateId("alice", "test", "a.example"), revoke=True, reason=RevocationReason.superseded
             )
         for actor in ("alice/ci", "alice/ci+(API+token)", "deploy+job"):

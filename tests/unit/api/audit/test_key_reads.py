@@ -76,14 +76,14 @@ async def test_host_generated_key_has_no_read_entry() -> None:
 
 @pytest.mark.parametrize("leads", [True, False])
 async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: MockClock) -> None:
-    async with open_api() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+    async with open_api() as api, run_in_background(api.harness.audit.run_outbox_and_throttle):
         set_key_read_auditing(api, on=False)
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         set_key_read_auditing(api, on=True)
-        api.world.cluster.leading = leads
+        api.harness.cluster.leading = leads
         await api.client.get(PATH, headers=api.token())
         await trio.sleep(5)
-        api.world.cluster.leading = True
+        api.harness.cluster.leading = True
         async with audited(api):
             await trio.sleep(30)
             assert [entry["object"] for entry in await entries(api, "?action=key")] == ["alice/test/a.example"]
@@ -100,17 +100,17 @@ async def test_key_read_is_not_recorded_again_after_a_restart(
         await api.client.get(PATH, headers=api.token(Scope.READ))
         for _ in range(later_segments):
             await trio.sleep(4)
-            api.world.audit.record_action(action="login", subject=None)
+            api.harness.audit.record_action(action="login", subject=None)
     async with (
-        open_api(storage=api.world.storage) as restarted,
+        open_api(storage=api.harness.storage) as restarted,
         audited(restarted),
-        run_in_background(restarted.world.audit.run_outbox_and_throttle),
+        run_in_background(restarted.harness.audit.run_outbox_and_throttle),
     ):
         callers = [restarted.token(), restarted.token(Scope.READ), restarted.token(Scope.READ, Scope.CREATE)]
-        restarted.world.cluster.leading = leads
+        restarted.harness.cluster.leading = leads
         for headers in callers:
             assert (await restarted.client.get(PATH, headers=headers)).status_code == 200
-        restarted.world.cluster.leading = True
+        restarted.harness.cluster.leading = True
         await trio.sleep(60)
         actors = sorted(entry["actor"] for entry in await entries(restarted, "?action=key"))
         assert actors == ["token t-alice-", "token t-alice-read", "token t-alice-read-create"]

@@ -54,7 +54,7 @@ async def test_entries_identify_discovered_certificates() -> None:
 
 async def test_host_name_is_found_in_any_notation() -> None:
     async with open_audited() as api:
-        api.world.audit.record_action(
+        api.harness.audit.record_action(
             action="certificate.issue", subject=None, actor="system", names="a.test 10.9.8.7 2001:db8::7"
         )
         for text in ("A.Test.", "https://a.test/x", "CN=a.test", "DNS:a.test", "10.9.8.7:443", "[2001:0db8::7]:443"):
@@ -88,7 +88,7 @@ async def test_export_warns_of_mistyped_filters() -> None:
 
 async def test_host_name_finds_the_covering_wildcard() -> None:
     async with open_audited() as api:
-        api.world.audit.record_action(action="certificate.issue", subject=None, actor="system", names="*.a.test")
+        api.harness.audit.record_action(action="certificate.issue", subject=None, actor="system", names="*.a.test")
         assert await find_actions(api, "db.a.test") == {"certificate.issue"}
         assert not await find_actions(api, "x.db.a.test")
 

@@ -47,12 +47,12 @@ async def test_denied_request_is_found_by_each_requested_name() -> None:
 
 @pytest.mark.parametrize("leads", [True, False])
 async def test_every_node_records_denied_reads_once(leads: bool, autojump_clock: object) -> None:
-    async with open_audited() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+    async with open_audited() as api, run_in_background(api.harness.audit.run_outbox_and_throttle):
         token = api.token()
-        api.world.cluster.leading = leads
+        api.harness.cluster.leading = leads
         for headers in (token, token, {"X-API-Key": "wrong"}):
             await api.client.get("/api/v1/certificate/web?owner=bob", headers=headers)
-        api.world.cluster.leading = True
+        api.harness.cluster.leading = True
         await trio.sleep(60)
         assert [entry["object"] for entry in await entries(api, "?action=access.denied")] == ["bob/web"]
         assert len(await entries(api, "?action=api_key.refused")) == 1
@@ -70,12 +70,12 @@ def test_invented_targets_cannot_flood_the_log() -> None:
     [("POST", True, "token.create"), ("GET", True, "access.denied"), ("GET", False, "access.denied")],
 )
 async def test_token_on_an_admin_route_is_named(method: str, leads: bool, action: str, autojump_clock: object) -> None:
-    async with open_audited() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+    async with open_audited() as api, run_in_background(api.harness.audit.run_outbox_and_throttle):
         token = api.token()
-        api.world.cluster.leading = leads
+        api.harness.cluster.leading = leads
         response = await api.client.open("/api/v1/token", method=method, headers=token)
         assert response.status_code == 401
-        api.world.cluster.leading = True
+        api.harness.cluster.leading = True
         await trio.sleep(60)
         (entry,) = await entries(api)
         assert (entry["action"], entry["actor"], entry["result"]) == (action, "token t-alice-", "Denied")

@@ -28,14 +28,14 @@ async def test_successor_reveals_no_entry_of_a_deleted_certificate(
     first_format: int, second_format: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_audited() as api:
-        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: first_format)
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: first_format)
         await request_www(api, "checkout.example")
-        deleted = api.world.state.certificates.get("alice/www")
+        deleted = api.harness.state.certificates.get("alice/www")
         await call(api, "DELETE", "certificate/www?owner=alice")
-        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: second_format)
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: second_format)
         await request_www(api, "blog.example")
-        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: NEW)
-        api.world.audit.record_action(action="certificate.revoke", subject=deleted)
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: NEW)
+        api.harness.audit.record_action(action="certificate.revoke", subject=deleted)
         deleted_count = 3 if second_format == NEW else 0  # with a shared UID, the entries may be the successor's
         for domain, count in (("blog.example", 1), ("checkout.example", deleted_count)):
             visible = await entries(api, "?action=certificate", api.token(domains=(domain,), limits_reading=True))
@@ -47,10 +47,12 @@ async def test_successor_reveals_no_entry_of_a_deleted_certificate(
 async def test_history_has_only_the_own_requests_from_before_the_issuance() -> None:
     async with open_audited() as api:
         www = CertificateId("alice", name="www")
-        api.world.audit.record_action(action="approval.request", subject=www, owner="alice", detail="checkout.example")
+        api.harness.audit.record_action(
+            action="approval.request", subject=www, owner="alice", detail="checkout.example"
+        )
         await request_www(api, "checkout.example")
         await call(api, "DELETE", "certificate/www?owner=alice")
-        api.world.audit.record_action(action="approval.request", subject=www, owner="alice", detail="blog.example")
+        api.harness.audit.record_action(action="approval.request", subject=www, owner="alice", detail="blog.example")
         await request_www(api, "blog.example")
         (entry,) = await entries(api, "?history=alice/www&action=approval")
         assert entry["detail"] == "blog.example"
@@ -60,11 +62,11 @@ async def test_history_has_only_the_own_requests_from_before_the_issuance() -> N
 async def test_history_spans_renames_before_and_after_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_audited() as api:
         with monkeypatch.context() as patch:
-            patch.setattr(api.world.cluster, "get_data_format", lambda: OLD)
+            patch.setattr(api.harness.cluster, "get_data_format", lambda: OLD)
             await request_www(api, "a.example")
             await call(api, "POST", "certificate/rename", json={"id": "alice/www", "new_id": "alice/second"})
         await call(api, "POST", "certificate/rename", json={"id": "alice/second", "new_id": "alice/third"})
-        renames = api.world.audit.recent_entries_for_action("certificate.rename")
+        renames = api.harness.audit.recent_entries_for_action("certificate.rename")
         assert [TYPED_FIELDS.isdisjoint(audit_entry_to_json(entry)) for entry in renames] == [True, True, False, False]
         history = await entries(api, "?history=alice/third&action=certificate")
         names = [entry["object"].removeprefix("alice/") for entry in history]
@@ -87,5 +89,5 @@ async def test_recreated_team_sees_no_entry_of_the_deleted_team() -> None:
 @pytest.mark.parametrize("kind", [ObjectKind.ISSUER, ObjectKind.DNS_CREDENTIALS])
 async def test_entries_about_settings_have_a_uid_and_no_owner(kind: ObjectKind) -> None:
     async with open_audited() as api:
-        entry = api.world.audit.build_entry(action="issuer.change", subject=Ref(kind=kind, name="alice"))
+        entry = api.harness.audit.build_entry(action="issuer.change", subject=Ref(kind=kind, name="alice"))
         assert (entry.owner, entry.object_uid) == ("", api.services.access.identities.get_ref(kind, "alice").uid)

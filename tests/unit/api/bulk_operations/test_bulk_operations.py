@@ -14,7 +14,7 @@ PATH = "/api/v1/operations"
 
 
 async def create_certificate(api: Api) -> Certificate:
-    return (await api.world.certificates.request(ALICE, certificate_params())).certificate
+    return (await api.harness.certificates.request(ALICE, certificate_params())).certificate
 
 
 async def test_operation_can_be_previewed_started_paused_resumed_and_aborted() -> None:
@@ -55,7 +55,7 @@ async def test_operation_can_be_previewed_started_paused_resumed_and_aborted() -
         operation = await (await api.client.get(f"{PATH}/1", headers=ADMIN)).get_json()
         assert (operation["state"], operation["left"], operation["ended_at"]) == ("aborted", 1, "2026-11-24T13:00:00Z")
         assert await (await api.client.get(PATH, headers=ADMIN)).get_json() == [operation]
-        assert api.world.ca.requests[1:] == []
+        assert api.harness.ca.requests[1:] == []
 
 
 async def test_start_response_lists_unknown_serial_numbers() -> None:
@@ -98,6 +98,6 @@ async def test_operations_require_admin_and_unknown_id_is_not_found() -> None:
 
 async def test_operation_includes_certificate_from_go_version() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(replace(await create_certificate(api), issued_at=0))
+        api.harness.state.publish_certificate(replace(await create_certificate(api), issued_at=0))
         response = await api.client.post(f"{PATH}/renew", headers=ADMIN, json={"all": True})
         assert (await response.get_json())["total"] == 1

@@ -14,7 +14,7 @@ async def test_cleanup_preview_lists_actions_and_reasons_without_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_api() as api:
-        storage = api.world.storage
+        storage = api.harness.storage
         await put(storage, WEB, secret(-30), secret(5), secret(60))
         await put(storage, "certificates/alice/notes", {"text": "mine"}, {"text": "still mine"})
         response = await api.client.get(PATH, headers=ADMIN)
@@ -33,7 +33,7 @@ async def test_cleanup_preview_lists_actions_and_reasons_without_changes(
                 "1 has fields that ACME Manager does not write: text"
             ),
         }
-        assert api.world.ca.revoked == []
+        assert api.harness.ca.revoked == []
         assert [version.destroyed for version in await storage.list_versions(WEB)] == [False] * 3
         monkeypatch.setattr(bulk_operations, "_MAX_CLEANUP_PREVIEW_ACTIONS", 2)
         preview = await (await api.client.get(PATH, headers=ADMIN)).get_json()
@@ -43,7 +43,7 @@ async def test_cleanup_preview_lists_actions_and_reasons_without_changes(
 async def test_cleanup_preview_requires_admin_and_reports_errors() -> None:
     async with open_api() as api:
         assert (await api.client.get(PATH, headers=api.token())).status_code == 401
-        api.world.storage.down = StorageDenied("Vault denies list on secret/metadata/certificates")
+        api.harness.storage.down = StorageDenied("Vault denies list on secret/metadata/certificates")
         response = await api.client.get(PATH, headers=ADMIN)
         assert response.status_code == 503
         assert "denies list on" in (await response.get_json())["detail"]

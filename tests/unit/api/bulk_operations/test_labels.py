@@ -34,14 +34,14 @@ async def test_selected_certificates_are_relabeled_without_orders() -> None:
     async with open_api() as api:
         await create_certificates(api, a="env=test,team=x", b="env=test", c="env=prod")
         placed, label_change = (
-            len(api.world.ca.placed),
+            len(api.harness.ca.placed),
             {"labels": ["env=test"], "add": ["env=prod"], "remove": ["team"]},
         )
         await api.client.post(PATH, json=label_change | {"preview": True}, headers=ADMIN)
         assert labels_in(api)["b"] == "env=test"
         response = await api.client.post(PATH, json=label_change, headers=ADMIN)
         assert await response.get_json() == {"selected": 2, "changed": 2, "left": 0, "failed": 0, "errors": {}}
-        assert (labels_in(api), len(api.world.ca.placed)) == (dict.fromkeys("abc", "env=prod"), placed)
+        assert (labels_in(api), len(api.harness.ca.placed)) == (dict.fromkeys("abc", "env=prod"), placed)
         for invalid_body in (
             {"all": True},
             {"add": ["a=1"]},
@@ -56,7 +56,7 @@ async def test_relabeling_reports_failed_and_remaining_certificates(monkeypatch:
     async with open_api() as api:
         await create_certificates(api, a="", b="")
         everything = {"all": True, "add": ["env=prod"]}
-        api.world.storage.fail_next.append(StorageDenied("Vault denies update"))
+        api.harness.storage.fail_next.append(StorageDenied("Vault denies update"))
         result = await (await api.client.post(PATH, json=everything, headers=ADMIN)).get_json()
         assert (result["changed"], result["failed"], *result["errors"].values()) == (1, 1, "Vault denies update")
         monkeypatch.setattr(metadata_changes, "_BULK_CHANGE_TIMEOUT_SECONDS", 0.0)

@@ -33,9 +33,9 @@ async def test_certificate_is_transferred_and_transferred_back() -> None:
     async with open_api() as api, audited(api):
         alice, web = api.token(), api.token(username="web")
         await api.services.certificates.actions.request(ALICE, certificate_params())
-        first = api.world.state.certificates.get(THEIRS.key)
+        first = api.harness.state.certificates.get(THEIRS.key)
         await api.services.certificates.actions.renew(THEIRS, "for a second one, beside the first")
-        before, placed = await (await api.client.get(CERTIFICATE, headers=alice)).get_json(), len(api.world.ca.placed)
+        before, placed = await (await api.client.get(CERTIFICATE, headers=alice)).get_json(), len(api.harness.ca.placed)
 
         assert (await transfer(api, preview=True))["changed"] == 1
         assert (await api.client.get(CERTIFICATE, headers=alice)).status_code == 200
@@ -44,7 +44,7 @@ async def test_certificate_is_transferred_and_transferred_back() -> None:
         after = await (await api.client.get(CERTIFICATE, headers=web)).get_json()
         same = ("serial", "private_key", "cert", "fingerprint")
         assert [after[name] for name in same] == [before[name] for name in same]
-        assert (after["owner"], len(api.world.ca.placed)) == ("web", placed)
+        assert (after["owner"], len(api.harness.ca.placed)) == ("web", placed)
 
         assert (await api.client.delete(f"{CERTIFICATE}?revoke=true", headers=alice)).status_code == 404
         there = {"issuer": "test", "domain": "example.com"}
@@ -56,9 +56,9 @@ async def test_certificate_is_transferred_and_transferred_back() -> None:
         assert (await transfer(api, "alice"))["changed"] == 1
         assert (await api.client.delete(f"{CERTIFICATE}?revoke=true", headers=alice)).status_code == 204
         revoked = {
-            match.info.serial for match in await api.world.removal.revocations.find_by_serial(first.serial, [THEIRS])
+            match.info.serial for match in await api.harness.removal.revocations.find_by_serial(first.serial, [THEIRS])
         }
-        assert (len(api.world.ca.revoked), revoked) == (2, set())
+        assert (len(api.harness.ca.revoked), revoked) == (2, set())
 
 
 @pytest.mark.parametrize("renewed", [(), ("alice",), ("web",), ("alice", "web"), ("web", "alice")], ids=str)
@@ -67,26 +67,26 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
     async with open_api(clock=clock) as api:
         web = api.token(username="web")
         await api.services.certificates.actions.request(ALICE, certificate_params())
-        purge = api.world.storage.purge
+        purge = api.harness.storage.purge
 
         async def denied(key: str) -> None:
             raise StorageDenied(f"Vault denies delete on {key}")
 
-        api.world.storage.purge = denied  # type: ignore[method-assign]
+        api.harness.storage.purge = denied  # type: ignore[method-assign]
         assert list((await transfer(api))["errors"]) == [THEIRS.key]
-        api.world.storage.purge = purge  # type: ignore[method-assign]
-        latest = api.world.state.certificates.get(THEIRS.key)
+        api.harness.storage.purge = purge  # type: ignore[method-assign]
+        latest = api.harness.state.certificates.get(THEIRS.key)
         for owner in renewed:
             clock.at += timedelta(hours=1)
             latest = (
                 await api.services.certificates.actions.renew(replace(THEIRS, owner=owner), "it is due")
             ).certificate
-        api.world.state.unpublish_certificate("web/test/example.com")  # as if storage had not confirmed the copy
+        api.harness.state.unpublish_certificate("web/test/example.com")  # as if storage had not confirmed the copy
         assert await transfer(api) == NOTHING | {"changed": 1}
-        (left,) = api.world.state.certificates.records()
+        (left,) = api.harness.state.certificates.records()
         assert (left.owner, left.serial) == ("web", latest.serial)
         assert (await api.client.delete(f"{CERTIFICATE}?revoke=true", headers=web)).status_code == 204
-        assert len(api.world.ca.revoked) == len(api.world.ca.placed)
+        assert len(api.harness.ca.revoked) == len(api.harness.ca.placed)
 
 
 @pytest.mark.parametrize("case", ["a host", "an ACME client", "a known key", "one that is there"])
@@ -100,11 +100,13 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
                 "alice", AgentHostReport(host="web1", version="1", certificates=(installed,))
             )
         elif case == "an ACME client":
-            present = api.world.state.certificates.get(THEIRS.key)
-            api.world.state.publish_certificate(replace(present, acme_account="certbot"))
+            present = api.harness.state.certificates.get(THEIRS.key)
+            api.harness.state.publish_certificate(replace(present, acme_account="certbot"))
         elif case == "a known key":
-            key = derive_key_identifier(api.world.state.certificates.get(THEIRS.key))
-            api.world.state.disclosures.publish(THEIRS.key, KeyDisclosure(certificate=THEIRS.key, key=key, found_at=0))
+            key = derive_key_identifier(api.harness.state.certificates.get(THEIRS.key))
+            api.harness.state.disclosures.publish(
+                THEIRS.key, KeyDisclosure(certificate=THEIRS.key, key=key, found_at=0)
+            )
         else:
             await api.services.certificates.actions.request(attrs.evolve(ALICE, username="web"), certificate_params())
         result = await transfer(api, owners=["alice"])
@@ -114,7 +116,7 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
             "a known key": "private key was exposed",
         }
         assert reasons.get(case, "web/test/example.com") in result["errors"][THEIRS.key]
-        assert api.world.state.certificates.get(THEIRS.key) is not None
+        assert api.harness.state.certificates.get(THEIRS.key) is not None
         assert (await transfer(api, preview=True))["errors"] == (result["errors"] if case in reasons else {})
         await transfer(api, "wed")
         refused, failed = await entries(api, "?action=certificate.transfer")
@@ -144,4 +146,4 @@ async def test_selected_certificates_are_transferred_in_ui() -> None:
         assert (error_page.status, error_page.form("certificates-transfer").values["to"]) == (400, "wed")
         done = await admin.submit(error_page.form("certificates-transfer"), to="web ")
         assert "Transferred 1 certificate" in done.said
-        assert [certificate.owner for certificate in api.world.state.certificates.records()] == ["web"]
+        assert [certificate.owner for certificate in api.harness.state.certificates.records()] == ["web"]

@@ -7,5 +7,5 @@ from tests.unit.api.harness import Api
 
 def dump_node_data(api: Api) -> str:
     """Return all of the node's data in storage and in the shared map."""
-    versions = [version.value for history in api.world.storage._histories.values() for version in history]
-    return f"{versions} {list(api.world.cluster.items(''))}"
+    versions = [version.value for history in api.harness.storage._histories.values() for version in history]
+    return f"{versions} {list(api.harness.cluster.items(''))}"

@@ -12,8 +12,8 @@ WHERE = "/api/v1/certificate/attempts?issuer=test&domain=example.com"
 
 async def test_owner_reads_attempts_by_domain_or_name() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
-        await api.world.certificates.request(ALICE, certificate_params(name="web"))
+        await api.harness.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params(name="web"))
         for url in (WHERE, WHERE.replace("example.com", "EXAMPLE.com"), "/api/v1/certificate/attempts?name=web"):
             response = await api.client.get(url, headers=api.token())
             (attempt,) = await response.get_json()
@@ -28,7 +28,7 @@ async def test_failed_attempt_is_listed_without_certificate() -> None:
 
     async with open_api(before=refuse) as api:
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.request(ALICE, certificate_params())
+            await api.harness.certificates.request(ALICE, certificate_params())
         (attempt,) = await (await api.client.get(WHERE, headers=api.token())).get_json()
     assert (attempt["outcome"], attempt["error"]) == ("failed", "no")
     assert attempt["problem"] == "CAA forbids it (urn:ietf:params:acme:error:caa)"
@@ -36,7 +36,7 @@ async def test_failed_attempt_is_listed_without_certificate() -> None:
 
 async def test_attempts_require_ownership_and_read_scope() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         assert (await api.client.get(WHERE, headers=api.token(username="bob"))).status_code == 404
         assert (await api.client.get(WHERE, headers=api.token(Scope.CREATE))).status_code == 403
         assert (await api.client.get(WHERE)).status_code == 401

@@ -36,7 +36,7 @@ async def test_check_returns_findings_without_ordering() -> None:
         assert get_single_finding(results, "names") == {"check": "names", "ok": True, "detail": "example.com"}
         assert get_single_finding(results, "http-01")["ok"] is None  # this host reaches no resolver
         assert get_single_finding(results, "certificate")["ok"] is True
-        assert api.world.state.certificates.get("alice/test/example.com") is None
+        assert api.harness.state.certificates.get("alice/test/example.com") is None
         assert ca.placed == []
 
 
@@ -58,9 +58,9 @@ async def test_check_reports_ignored_field() -> None:
 
 async def test_required_dns_record_is_reported_in_zone_file_syntax() -> None:
     async with open_api() as api:
-        api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
+        api.harness.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
         dns = memory_dns(MemoryLookup({"example.com CAA": ['0 issue "other.test"'], "example.com A": ["192.0.2.1"]}))
-        object.__setattr__(api.services, "preflight", preflight(api.world, dns))
+        object.__setattr__(api.services, "preflight", preflight(api.harness, dns))
         _, results = await run_check(api, REQUEST_BODY)
         assert get_single_finding(results, "caa")["record"] == 'example.com. CAA 0 issue "ca.test"'
 

@@ -46,9 +46,9 @@ async def test_update_and_deletion_revoke_as_previewed_and_audited():
     async with open_owner() as owner, audited(owner.api):
         assert ["revoke_by_default" in warning for warning in await list_preview_warnings(owner)] == [True, True]
         assert "still_valid" not in await owner.send("PUT", "certificate", **REISSUE)
-        assert len(owner.api.world.ca.revoked) == 1
+        assert len(owner.api.harness.ca.revoked) == 1
         await owner.send("DELETE", "certificate/web", 204)
-        assert len(owner.api.world.ca.revoked) == 2
+        assert len(owner.api.harness.ca.revoked) == 2
         await owner.send("POST", "certificate/restore", 404, name="web")
         noted = [entry["action"] for entry in await entries(owner.api) if "revoke_by_default" in str(entry)]
         assert noted == ["certificate.revoke", "certificate.update"]
@@ -61,14 +61,14 @@ async def test_explicit_false_wins_also_over_a_repeated_request():
         await owner.send("DELETE", "certificate/web?revoke=false", 204)
         await owner.send("DELETE", "certificate/web", 404)
         await owner.send("POST", "certificate/restore", name="web")
-        assert owner.api.world.ca.revoked == []
+        assert owner.api.harness.ca.revoked == []
 
 
 async def test_renewal_and_label_change_revoke_nothing():
     async with open_owner() as owner:
         await owner.send("POST", "certificate/renew", name="web")
         await owner.send("PUT", "certificate", **REQUEST, labels="team=web")
-        assert owner.api.world.ca.revoked == []
+        assert owner.api.harness.ca.revoked == []
 
 
 async def test_misplaced_revoke_and_missing_scope_are_refused():
@@ -79,7 +79,7 @@ async def test_misplaced_revoke_and_missing_scope_are_refused():
         reader = Buyer(owner.api, owner.api.token(Scope.READ, Scope.CREATE))
         await reader.send("PUT", "certificate", 403, **REISSUE)
         await reader.send("DELETE", "certificate/web", 403)
-        assert owner.api.world.ca.revoked == []
+        assert owner.api.harness.ca.revoked == []
 
 
 async def test_certificate_stays_valid_if_the_ca_fails(autojump_clock):
@@ -96,7 +96,7 @@ async def test_certificate_stays_valid_if_the_ca_fails(autojump_clock):
         await owner.send("DELETE", "certificate/web", 503)
         await owner.send("GET", "certificate/web")
         await owner.send("DELETE", "certificate/web?revoke=false", 204)
-        assert owner.api.world.ca.revoked == []
+        assert owner.api.harness.ca.revoked == []
 
 
 async def test_certificates_from_imports_and_acme_clients_are_only_deleted():
@@ -108,7 +108,7 @@ async def test_certificates_from_imports_and_acme_clients_are_only_deleted():
         )
         await owner.send("DELETE", "certificate/shop", 204)
         await owner.send("DELETE", "certificate/web", 204)
-        assert owner.api.world.ca.revoked == []
+        assert owner.api.harness.ca.revoked == []
 
 
 @pytest.mark.parametrize("user_agent", ["acme-manager/0.1.0", "acme-manager-client/0.1.0"])
@@ -118,7 +118,7 @@ async def test_earlier_releases_of_the_cli_and_the_agent_revoke_nothing(user_age
         assert await list_preview_warnings(owner) == []
         await owner.send("PUT", "certificate", **REISSUE)
         await owner.send("DELETE", "certificate/web", 204)
-        assert owner.api.world.ca.revoked == []
+        assert owner.api.harness.ca.revoked == []
 
 
 async def test_cli_revokes_nothing_if_a_proxy_replaces_its_user_agent(monkeypatch):
@@ -133,5 +133,5 @@ async def test_cli_revokes_nothing_if_a_proxy_replaces_its_user_agent(monkeypatc
             await site.run("certificate", None, "update", "web/second", "--add-domain", "d.example", "--yes")
             await site.run("certificate", None, "delete", "web/second", "--yes")
         assert site.list_certificates() == []
-        assert len(server.api.world.ca.issued) == 4
-        assert server.api.world.ca.revoked == []
+        assert len(server.api.harness.ca.issued) == 4
+        assert server.api.harness.ca.revoked == []

@@ -11,7 +11,7 @@ URL = "/api/v1/certificate/test/example.com"
 
 async def test_only_successful_fetches_are_recorded() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         good, bad = api.token(Scope.READ), api.token(Scope.CREATE)
         assert (await api.client.get(URL, headers={**bad, "User-Agent": "refused/1"})).status_code == 403
         assert (await api.client.get(URL + "x", headers={**good, "User-Agent": "lost/1"})).status_code == 404

@@ -119,7 +119,7 @@ async def test_delete_accepts_all_spellings_of_revoke() -> None:
             refused = await client.delete(f"{PATH}/test/example.com?revoke=ture", headers=caller)
             assert (refused.status_code, (await refused.get_json())["error"]) == (400, "'revoke' must be true or false")
             assert (await client.delete(f"{PATH}/test/example.com{query}", headers=caller)).status_code == 204
-            assert len(api.world.ca.revoked) == revoked
+            assert len(api.harness.ca.revoked) == revoked
 
 
 _WISHED = {"issuer": "test", "domain": "example.com", "name": ""}
@@ -171,7 +171,7 @@ async def test_server_generated_key_requires_read_scope() -> None:
 async def test_owners_do_not_see_each_other() -> None:
     async with open_api() as api:
         assert (await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())).status_code == 201
-        other, before = api.token(username="bob"), dict(api.world.state.certificates.items())
+        other, before = api.token(username="bob"), dict(api.harness.state.certificates.items())
         for method, path, body in (
             ("GET", "/test/{}", None),
             ("GET", "/metadata?issuer=test&domain={}", None),
@@ -191,8 +191,8 @@ async def test_owners_do_not_see_each_other() -> None:
             assert outcomes[0][0] == 404, (method, path)
         listed = await api.client.get(f"{PATH}/metadata", headers=other)
         assert (listed.status_code, await listed.get_data()) == (200, b"[]")
-        assert dict(api.world.state.certificates.items()) == before
-        assert api.world.ca.revoked == []
+        assert dict(api.harness.state.certificates.items()) == before
+        assert api.harness.ca.revoked == []
 
 
 @pytest.mark.parametrize(
@@ -224,9 +224,9 @@ async def test_invalid_bearer_token_gets_go_error_message(header: str | None, me
 async def test_token_from_go_test_suite_is_accepted() -> None:
     async with open_api() as api:
         api.token(username="me")
-        legacy = api.world.tokens.get_token("t-me-")
+        legacy = api.harness.tokens.get_token("t-me-")
         stored = "206c80413b9a96c1312cc346b7d2517b84463edd"
-        api.world.state.tokens.put("testuser", attrs.evolve(legacy, id="testuser", token_hash=stored))
+        api.harness.state.tokens.put("testuser", attrs.evolve(legacy, id="testuser", token_hash=stored))
         headers = {"Authorization": "whatever Bearer dGVzdHVzZXI6dGVzdHBhc3M="}
         assert (await api.client.get(f"{PATH}/metadata", headers=headers)).status_code == 200
 
@@ -362,7 +362,7 @@ async def test_revocation_reason_is_sent_to_ca() -> None:
             await api.client.post(PATH, json=params, headers=api.token())
             query = f"revoke=true&reason={reason}"
             assert (await api.client.delete(f"{PATH}/n{number}?{query}", headers=api.token())).status_code == 204
-        assert [reason for _, reason in api.world.ca.revoked] == [1, 4, None]
+        assert [reason for _, reason in api.harness.ca.revoked] == [1, 4, None]
 
 
 @pytest.mark.parametrize("query", ["revoke=true&reason=7", "revoke=true&reason=nope", "reason=1"])

@@ -35,7 +35,7 @@ async def api() -> AsyncIterator[Api]:
             Certificate(owner="alicia", issuer="b", domain="other.example"),
         ]
         for certificate in certificates:
-            opened.world.state.certificates.put(certificate.id.key, certificate)
+            opened.harness.state.certificates.put(certificate.id.key, certificate)
         yield opened
 
 
@@ -93,7 +93,7 @@ async def test_filters_order_and_page_narrow_the_list(api: Api, query: str, expe
 )
 async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed: str) -> None:
     certificate = Certificate(owner="alice", issuer="a", domain="numbered.example", serial="a5c0012f95c6a8b9d")
-    api.world.state.certificates.put(certificate.id.key, certificate)
+    api.harness.state.certificates.put(certificate.id.key, certificate)
     assert await search_certificates(api, f"?{urlencode({'q': printed})}") == ["a/numbered.example"]
 
 
@@ -115,7 +115,7 @@ async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed:
 async def test_names_are_found_whatever_their_spelling(api: Api, query: str, expected: list[str]) -> None:
     for domain in ("xn--mnchen-3ya.example", "Old.Example"):  # the second domain was stored by another program
         certificate = Certificate(owner="alice", issuer="a", domain=domain)
-        api.world.state.certificates.put(certificate.id.key, certificate)
+        api.harness.state.certificates.put(certificate.id.key, certificate)
     assert await search_certificates(api, query) == expected
 
 
@@ -139,7 +139,7 @@ async def test_versions_are_read_for_a_hundred_certificates_at_most(api: Api) ->
     assert [(version["version"], version["valid"]) for version in record["versions"]] == [(1, True)]
     for number in range(100):
         certificate = Certificate(owner="alice", issuer="c", domain=f"{number}.example")
-        api.world.state.certificates.put(certificate.id.key, certificate)
+        api.harness.state.certificates.put(certificate.id.key, certificate)
     assert (await api.client.get(f"{PATH}?issuer=c&versions=true", headers=caller)).status_code == 200
     refused = await api.client.get(f"{PATH}?versions=true", headers=caller)
     assert (refused.status_code, "at most 100 certificates" in await refused.get_data(as_text=True)) == (400, True)
@@ -162,7 +162,7 @@ def next_page(answer: Response) -> str:
 
 @pytest.mark.parametrize("sort", ["", *SORTABLE_FIELDS, *(f"-{name}" for name in SORTABLE_FIELDS)])
 async def test_pagination_skips_nothing_during_inserts_and_deletes(api: Api, sort: str) -> None:
-    certificates, seen = api.world.state.certificates, []
+    certificates, seen = api.harness.state.certificates, []
     initial_keys = {key for key, certificate in certificates.items() if certificate.owner == "alice"}
     url = f"{PATH}?limit=1&sort={sort}"
     while url:
@@ -178,7 +178,7 @@ async def test_pagination_skips_nothing_during_inserts_and_deletes(api: Api, sor
 @pytest.mark.parametrize("step", [11, 1000])
 @pytest.mark.parametrize("sort", ["expires", "renewal_date", "updated_at", "renewal_count"])
 async def test_pagination_lists_each_certificate_once_during_renewals(api: Api, sort: str, step: int) -> None:
-    certificates = api.world.state.certificates
+    certificates = api.harness.state.certificates
     initial_keys = [key for key, certificate in certificates.items() if certificate.owner == "alice"]
 
     def renew(key: str, days: int, changed: int) -> None:
@@ -213,12 +213,12 @@ async def test_invalid_parameter_is_named(api: Api, query: str) -> None:
 
 async def test_malformed_stored_labels_match_nothing(api: Api) -> None:
     odd = Certificate(owner="alice", issuer="c", domain="odd.example", labels="not-a-name=1,team=x")
-    api.world.state.certificates.put(odd.id.key, odd)
+    api.harness.state.certificates.put(odd.id.key, odd)
     assert await search_certificates(api, "?label=team=x") == ["a/one.example"]
 
 
 async def test_cached_list_entry_tracks_record_warnings_and_renewal(api: Api) -> None:
-    state, services = api.world.state, api.services
+    state, services = api.harness.state, api.services
     issuer = services.settings.issuers["test"]
 
     async def lines() -> bytes:

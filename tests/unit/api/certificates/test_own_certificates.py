@@ -22,7 +22,7 @@ OWN = {"domain": HOST, "issuer": "test", "name": HOST}
 async def open_api_with_server_certificate() -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
     """Yield a node with a server certificate, and the headers of a legacy token that has the server's owner name."""
     async with open_api() as api:
-        await api.world.certificates.request(SERVER_CALLER, certificate_params(**OWN))
+        await api.harness.certificates.request(SERVER_CALLER, certificate_params(**OWN))
         headers = api.token(username=SERVER_OWNER)
         created = await api.client.post(
             "/api/v1/certificate", json={"domain": "theirs.example", "issuer": "test"}, headers=headers
@@ -43,7 +43,7 @@ async def test_token_with_server_owner_name_reads_only_its_own_certificates() ->
 
 async def test_server_certificates_appear_nonexistent_to_legacy_token() -> None:
     async with open_api_with_server_certificate() as (api, headers):
-        before = dict(api.world.state.certificates.items())
+        before = dict(api.harness.state.certificates.items())
         calls: list[tuple[str, str, Any]] = [
             ("GET", "/{name}", None),
             ("GET", "/attempts?name={name}", None),
@@ -60,23 +60,23 @@ async def test_server_certificates_appear_nonexistent_to_legacy_token() -> None:
                 assert response.status_code == 404, (method, address)
                 outcomes.append((await response.get_json())["detail"].replace(name, ""))
             assert outcomes[0] == outcomes[1], (method, path)
-        assert dict(api.world.state.certificates.items()) == before
+        assert dict(api.harness.state.certificates.items()) == before
 
 
 async def test_legacy_token_cannot_create_server_certificate() -> None:
     async with open_api() as api:
         response = await api.client.post("/api/v1/certificate", json=OWN, headers=api.token(username=SERVER_OWNER))
-        assert (response.status_code, api.world.state.certificates.get(f"{SERVER_OWNER}/{HOST}")) == (400, None)
+        assert (response.status_code, api.harness.state.certificates.get(f"{SERVER_OWNER}/{HOST}")) == (400, None)
 
 
 async def test_admin_and_server_can_change_server_certificates() -> None:
     async with open_api_with_server_certificate() as (api, _):
-        changed = await api.world.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="by=server"))
+        changed = await api.harness.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="by=server"))
         assert changed.certificate.labels == "by=server"
         admin = await administrator(api)
         page = await admin.get(f"certificate-update?owner={SERVER_OWNER}&name={HOST}")
         assert (await admin.submit(page.form("certificate-update"), labels="by=root")).status == 303
-        assert (await api.world.certificates.get(changed.certificate.id)).certificate.labels == "by=root"
+        assert (await api.harness.certificates.get(changed.certificate.id)).certificate.labels == "by=root"
 
 
 async def test_admin_cannot_enroll_a_host_for_a_server_certificate() -> None:
@@ -100,6 +100,6 @@ async def test_legacy_token_gets_no_events_for_server_certificates() -> None:
 
             nursery.start_soon(wait)
             await trio.testing.wait_all_tasks_blocked()
-            await api.world.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="a=b"))
+            await api.harness.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="a=b"))
             await trio.testing.wait_all_tasks_blocked()
             assert not ended.is_set()

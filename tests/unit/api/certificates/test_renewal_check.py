@@ -23,7 +23,7 @@ async def test_checks_use_the_issuer_that_renews():
         await buyer.buy()
         assert await list_failed_checks(buyer) == {"renewal"}
         await buyer.send("POST", "certificate/automate", name="shop", issuer="test")
-        buyer.api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",))
+        buyer.api.harness.ca.said = IssuerMetadata(caa_identities=("ca.test",))
         renewer = Buyer(buyer.api, buyer.api.token(Scope.UPDATE, issuers=("imported",)))
         assert "caa" in await list_failed_checks(renewer)
         assert not await list_failed_checks(renewer, preflight=False)
@@ -35,6 +35,6 @@ async def test_compromised_key_cannot_be_confirmed():
         stored = await services.certificates.actions.request(
             ALICE, certificate_params(name="shop", csr=OWN_CSR, **NAMES)
         )
-        RevokedSerials(buyer.api.world.base).record_leaked_key(stored)
+        RevokedSerials(buyer.api.harness.base).record_leaked_key(stored)
         assert await list_failed_checks(buyer, preflight=False) == {"version"}
         await buyer.send("POST", "certificate/renew", 400, name="shop", allow_in_use=True)

@@ -34,14 +34,14 @@ def clock() -> MovableClock:
 @pytest.fixture
 async def api(clock: MovableClock) -> AsyncIterator[Api]:
     async with open_api(clock=clock) as opened:
-        opened.world.issuer_health.record_check("test", None)
+        opened.harness.issuer_health.record_check("test", None)
         store_certificates(opened, issued(SHOP), issued(MAIL, age=10))
         yield opened
 
 
 def store_certificates(api: Api, *certificates: Certificate) -> None:
     for certificate in certificates:
-        api.world.state.certificates.put(certificate.id.key, certificate)
+        api.harness.state.certificates.put(certificate.id.key, certificate)
 
 
 async def forecast(api: Api, headers: dict[str, str] = ADMIN) -> dict[str, Any]:
@@ -55,7 +55,7 @@ async def forecast(api: Api, headers: dict[str, str] = ADMIN) -> dict[str, Any]:
 
 async def read_days_until_outage(api: Api) -> float:
     """Return the days until the next outage, according to the metric."""
-    api.world.state.loaded.set()
+    api.harness.state.loaded.set()
     text = await (await api.client.get("/metrics")).get_data(as_text=True)
     (family,) = (metric for metric in text_string_to_metric_families(text) if "next_outage" in metric.name)
     return (family.samples[0].value - NOW.timestamp()) / DAY.total_seconds()

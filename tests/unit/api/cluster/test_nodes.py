@@ -26,7 +26,7 @@ async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
 ) -> None:
     async with open_api() as api:
         set_members(api, monkeypatch, 1, 2, 3)
-        api.world.cluster.remove("member/n3/tls")  # the node joined without the gossip key, or has no TLS
+        api.harness.cluster.remove("member/n3/tls")  # the node joined without the gossip key, or has no TLS
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
         response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)

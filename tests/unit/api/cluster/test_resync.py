@@ -14,8 +14,8 @@ PATH = "/api/v1/operations/resync"
 
 async def test_resync_applies_manual_storage_changes() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
-        await api.world.storage.delete("certificates/alice/test/example.com")
+        await api.harness.certificates.request(ALICE, certificate_params())
+        await api.harness.storage.delete("certificates/alice/test/example.com")
         response = await api.client.post(PATH, headers=ADMIN)
         result = await response.get_json()
         assert response.status_code == 200
@@ -28,22 +28,22 @@ async def test_resync_applies_manual_storage_changes() -> None:
             "tokens_changed": {"count": 0, "keys": []},
             "tokens_gone": {"count": 0, "keys": []},
         }
-        assert api.world.certificates.list(CertificateAccessFilter("alice")) == []
+        assert api.harness.certificates.list(CertificateAccessFilter("alice")) == []
 
 
 async def test_resync_requires_admin_and_reports_unavailable_storage() -> None:
     async with open_api() as api:
         assert (await api.client.post(PATH, headers=api.token())).status_code == 401
-        api.world.storage.down = StorageUnavailable("sealed")
+        api.harness.storage.down = StorageUnavailable("sealed")
         assert (await api.client.post(PATH, headers=ADMIN)).status_code == 503
 
 
 async def test_preview_of_another_storage_predicts_the_resync() -> None:
     async with open_api() as api:
-        storage = api.world.storage
+        storage = api.harness.storage
         for name in ("kept", "lost", "different"):
-            await api.world.certificates.request(ALICE, certificate_params(domain=f"{name}.example.com"))
-            await api.world.tokens.create_token(token_params())
+            await api.harness.certificates.request(ALICE, certificate_params(domain=f"{name}.example.com"))
+            await api.harness.tokens.create_token(token_params())
         _, lost_token_path, different_token_path = await storage.list("tokens")
         await storage.delete("certificates/alice/test/lost.example.com")
         await storage.delete(lost_token_path)

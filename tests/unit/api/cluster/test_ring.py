@@ -99,10 +99,10 @@ async def test_every_node_names_the_leader() -> None:
 
 async def test_the_memberlist_has_everything_but_secrets() -> None:
     async with open_api() as api:
-        api.world.state.tokens.publish(ALICE.id, ALICE)
+        api.harness.state.tokens.publish(ALICE.id, ALICE)
         record = await (await api.client.get("/memberlist")).get_json()
         assert record["members"] == [{"name": "alone", "state": "ACTIVE"}]
-        assert record["statistics"]["entries"] == len(list(api.world.cluster.items("")))
+        assert record["statistics"]["entries"] == len(list(api.harness.cluster.items("")))
         for path in ("/memberlist", "/ring"):
             text = await (await api.client.get(path, headers=JSON)).get_data(as_text=True)
             assert ALICE.token_hash not in text

@@ -13,7 +13,7 @@ from acme_manager.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.api.socket_server import Follower, open_server
-from tests.unit.services.harness import FixedClock, certificate_params, open_world, token_params
+from tests.unit.services.harness import FixedClock, certificate_params, open_harness, token_params
 
 METADATA = "/api/v1/certificate/metadata"
 
@@ -29,13 +29,13 @@ class SlowStorage(MemoryStorage):
 
 async def test_waiting_owners_are_served_before_loading_completes(autojump_clock: MockClock) -> None:
     storage, owners = SlowStorage(FixedClock()), {"alice": 40, "bob": 20, "carol": 0}
-    async with open_world(storage) as world:
+    async with open_harness(storage) as harness:
         bearers = {}
         for owner, count in owners.items():
-            _, bearers[owner] = await world.tokens.create_token(token_params(username=owner))
-            token = next(candidate for _, candidate in world.state.tokens.items() if candidate.username == owner)
+            _, bearers[owner] = await harness.tokens.create_token(token_params(username=owner))
+            token = next(candidate for _, candidate in harness.state.tokens.items() if candidate.username == owner)
             for number in range(count):
-                await world.certificates.request(token, certificate_params(name=f"n{number}"))
+                await harness.certificates.request(token, certificate_params(name=f"n{number}"))
     async with open_api(storage=storage, load=False) as api, trio.open_nursery() as nursery:
         responses: dict[str, tuple[int, float]] = {}
 
@@ -46,17 +46,17 @@ async def test_waiting_owners_are_served_before_loading_completes(autojump_clock
                 assert len(await response.get_json()) == owners[who]
 
         async def lead() -> None:
-            await api.world.reconciler.take_over_as_leader()
-            api.world.state.announce_load_complete(api.world.cluster.get_latest_stamp())
+            await api.harness.reconciler.take_over_as_leader()
+            api.harness.state.announce_load_complete(api.harness.cluster.get_latest_stamp())
 
-        nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
+        nursery.start_soon(api.harness.state.wait_until_caught_up, api.harness.cluster)
         for owner in ("bob", "carol"):
             nursery.start_soon(ask, owner, {"Authorization": f"Bearer {bearers[owner]}"})
         nursery.start_soon(ask, "administrator", ADMIN, "/api/v1/token")
         await wait_all_tasks_blocked()
         began = trio.current_time()
         nursery.start_soon(lead)
-        await api.world.state.loaded.wait()
+        await api.harness.state.loaded.wait()
         read = trio.current_time()
         await wait_all_tasks_blocked()
         assert [status for status, _ in responses.values()] == [200] * 3
@@ -78,8 +78,8 @@ async def test_follower_without_certificates_forwards_owner_reads() -> None:
             responses[who] = await here.get(METADATA, headers=headers)
 
         await there.post("/api/v1/certificate", json={"domain": "a.example", "issuer": "test"})
-        state = starting.api.world.state
-        nursery.start_soon(state.wait_until_caught_up, starting.api.world.cluster)
+        state = starting.api.harness.state
+        nursery.start_soon(state.wait_until_caught_up, starting.api.harness.cluster)
         async with trio.open_nursery() as asking:
             asking.start_soon(partial(ask, "node", **{HOP_HEADER: "node-c"}))
             async with trio.open_nursery() as waiting:

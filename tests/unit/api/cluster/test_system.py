@@ -75,7 +75,7 @@ async def test_node_asks_callers_to_retry_until_state_is_loaded() -> None:
 
 async def test_request_during_startup_waits_for_state_with_timeout(autojump_clock: MockClock) -> None:
     async with open_api(load=False) as api, trio.open_nursery() as nursery:
-        nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
+        nursery.start_soon(api.harness.state.wait_until_caught_up, api.harness.cluster)
         await trio.sleep(1)
         statuses: list[int] = []
 
@@ -90,16 +90,16 @@ async def test_request_during_startup_waits_for_state_with_timeout(autojump_cloc
         nursery.cancel_scope.cancel()
 
     async with open_api(load=False) as api, trio.open_nursery() as nursery:
-        nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
+        nursery.start_soon(api.harness.state.wait_until_caught_up, api.harness.cluster)
         await trio.sleep(1)
         nursery.start_soon(ask, "/api/v1/certificate/metadata")
         await trio.sleep(2)
         await ask("/health")
         assert statuses[2:] == [200]
-        for _, token in tuple(api.world.state.tokens.items()):
+        for _, token in tuple(api.harness.state.tokens.items()):
             # Publish like a leader, because local-only state is dropped.
-            api.world.state.tokens.publish(token.id, token)
-        api.world.state.announce_load_complete(api.world.cluster.get_latest_stamp())
+            api.harness.state.tokens.publish(token.id, token)
+        api.harness.state.announce_load_complete(api.harness.cluster.get_latest_stamp())
         await trio.sleep(0.1)
         assert statuses[2:] == [200, 200]
 
@@ -107,8 +107,8 @@ async def test_request_during_startup_waits_for_state_with_timeout(autojump_cloc
 async def test_challenge_response_is_only_key_authorization() -> None:
     async with open_api() as api:
         challenge = Challenge(parse_identifier("a.example"), "http-01", "tok-1", "tok-1.thumb")
-        traces = await api.world.challenges.plan_records([challenge])
-        async with api.world.challenges.present(traces):
+        traces = await api.harness.challenges.plan_records([challenge])
+        async with api.harness.challenges.present(traces):
             response = await api.client.get("/.well-known/acme-challenge/tok-1")
             assert (response.status_code, await response.get_data(as_text=True)) == (200, "tok-1.thumb")
         after_cleanup = await api.client.get("/.well-known/acme-challenge/tok-1")

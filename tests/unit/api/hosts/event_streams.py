@@ -64,9 +64,9 @@ def set_members(api, monkeypatch, *numbers):
     """Make the cluster list other nodes, which use TLS."""
     members = [{"name": f"n{number}", "state": "ACTIVE", "url": f"https://10.0.0.{number}:8989"} for number in numbers]
     for number in numbers:
-        api.world.cluster.put(f"member/n{number}/tls", b"certificate")
-    own_member = {"name": api.world.cluster.name, "state": "ACTIVE"}
-    monkeypatch.setattr(api.world.cluster, "describe_members", lambda: [own_member, *members])
+        api.harness.cluster.put(f"member/n{number}/tls", b"certificate")
+    own_member = {"name": api.harness.cluster.name, "state": "ACTIVE"}
+    monkeypatch.setattr(api.harness.cluster, "describe_members", lambda: [own_member, *members])
 
 
 @asynccontextmanager

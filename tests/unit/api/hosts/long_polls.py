@@ -11,5 +11,5 @@ EMPTY_LIST_DIGEST = compute_certificates_digest([])
 
 def store_certificate(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
     certificate = Certificate(owner=owner, issuer="test", domain="a.example", fingerprint=fingerprint, updated_at=7)
-    api.world.state.certificates.put(certificate.id.key, certificate)
+    api.harness.state.certificates.put(certificate.id.key, certificate)
     return certificate

@@ -30,7 +30,7 @@ async def send_report(api: Api, report: dict[str, Any]) -> None:
 
 async def test_host_list_shows_installed_and_served_certificate() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
         current = stored.certificate.fingerprint
         served = {"ok": True, "serial": "04", "fingerprint": current, "at": "2026-11-24T12:00:02Z"}
         await send_report(api, body("web2", serial="03", installed_at="2026-11-24T12:00:00Z"))
@@ -81,7 +81,7 @@ async def test_report_of_unknown_certificate_creates_no_metric_series() -> None:
 
 async def test_hosts_require_ownership_and_scope() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         await send_report(api, body())
         assert (await api.client.get(WHERE, headers=api.token(username="bob"))).status_code == 404
         assert (await api.client.get(WHERE, headers=api.token(Scope.CREATE))).status_code == 403
@@ -111,7 +111,7 @@ async def test_every_invalid_report_field_is_named(report: dict[str, Any], inval
 
 async def test_report_fields_follow_common_decoding_rules() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         await send_report(
             api, {"HOST": "a", "new": 1, "certificates": [body()["certificates"][0] | {"Served": None, "x": {}}]}
         )
@@ -122,7 +122,7 @@ async def test_report_fields_follow_common_decoding_rules() -> None:
 
 async def test_unreachable_service_is_not_reported_as_outdated() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
         await send_report(api, body(fingerprint=stored.certificate.fingerprint, check="mail:25/smtp", unseen="busy"))
         (host,) = await (await api.client.get(WHERE, headers=api.token())).get_json()
         assert host["unseen"] == "busy"
@@ -133,7 +133,7 @@ async def test_unreachable_service_is_not_reported_as_outdated() -> None:
 
 async def test_follower_does_not_store_report() -> None:
     async with open_api(cluster=Follower(), load=False, lead=False) as api:
-        api.world.state.loaded.set()
+        api.harness.state.loaded.set()
         response = await api.client.post(REPORT, json=body(), headers=api.token() | {"X-Acme-Manager-Hop": "b"})
         assert response.status_code == 503
         assert api.services.activity.reports.online_host_counts() == {}
@@ -146,7 +146,7 @@ def test_route_name_is_reserved_for_new_certificates() -> None:
 
 async def test_empty_host_list_is_not_returned_before_reports_are_loaded() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         response = await api.client.get(WHERE, headers=api.token())
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
         await send_report(api, body())

@@ -17,7 +17,7 @@ DISCONNECTED = ("attention", True, [get_runbook_entry("disconnected").format_tit
 
 def run_detector(node):
     services = node.api.services
-    deps = node.api.world.base
+    deps = node.api.harness.base
     presence = services.agent_streams.presence
     detector = DisconnectDetector(
         ring=deps.ring,
@@ -30,7 +30,7 @@ def run_detector(node):
 
 async def send_report(node):
     certificate = Certificate(owner="alice", issuer="test", domain="a.example", fingerprint="f")
-    node.api.world.state.certificates.put(certificate.key, certificate)
+    node.api.harness.state.certificates.put(certificate.key, certificate)
     installed = {"issuer": "test", "domain": "a.example", "fingerprint": "f", "served": {"ok": True}}
     report = {"host": "web", "certificates": [installed]}
     (await node.client.post("/api/v1/certificate/report", json=report, headers=node.api.token())).raise_for_status()

@@ -24,7 +24,9 @@ HOST = "/api/v1/invitation/host"
 
 
 async def create_enrollment_code(api: Api, domain: str = "example.com") -> str:
-    (certificate,) = [candidate for _, candidate in api.world.state.certificates.items() if candidate.domain == domain]
+    (certificate,) = [
+        candidate for _, candidate in api.harness.state.certificates.items() if candidate.domain == domain
+    ]
     code, _ = await api.services.access.host_enrollment.create_enrollment_code(
         certificate, InstallCommandCreator(actor="API key")
     )
@@ -48,7 +50,7 @@ async def list_visible_domains(api: Api, bearer: str) -> set[str]:
 
 async def test_audit_log_names_the_enrolling_host() -> None:
     async with open_api() as api, audited(api):
-        await api.world.certificates.request(ALICE, certificate_params(domain="example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(domain="example.com"))
         code = await create_enrollment_code(api)
         await api.client.post(HOST, json={"code": code, "host": "web-0", "trouble": "no nginx"})
         _, enrolled = await join(api, code)
@@ -66,9 +68,11 @@ async def test_audit_log_names_the_enrolling_host() -> None:
 
 async def test_each_code_grants_host_one_more_certificate() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(domain="*.example.com", dns_challenge="rfc2136"))
+        await api.harness.certificates.request(
+            ALICE, certificate_params(domain="*.example.com", dns_challenge="rfc2136")
+        )
         for domain in ("www.example.com", "other.example.com"):
-            await api.world.certificates.request(ALICE, certificate_params(domain=domain))
+            await api.harness.certificates.request(ALICE, certificate_params(domain=domain))
         code = await create_enrollment_code(api, "*.example.com")
         _, preview = await join(api, code, host="")
         assert (preview["owner"], preview["names"], preview["token"]) == ("alice", ["*.example.com"], "")
@@ -92,7 +96,7 @@ async def test_each_code_grants_host_one_more_certificate() -> None:
 async def test_used_or_expired_code_is_rejected_with_reason() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         used, late = await create_enrollment_code(api), await create_enrollment_code(api)
         await join(api, used)
         for host in ("web-2", ""):
@@ -112,8 +116,8 @@ async def test_used_or_expired_code_is_rejected_with_reason() -> None:
 
 async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
-        code, put = await create_enrollment_code(api), api.world.storage.put
+        await api.harness.certificates.request(ALICE, certificate_params())
+        code, put = await create_enrollment_code(api), api.harness.storage.put
 
         async def fail(key: str, *args: Any, **named: Any) -> int:
             if key.startswith(failing):
@@ -123,8 +127,8 @@ async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: py
         async def deny(*_: Any) -> None:
             raise StorageDenied("Vault denies that")
 
-        monkeypatch.setattr(api.world.storage, "put", fail)
-        monkeypatch.setattr(api.world.storage, "destroy_versions", deny)
+        monkeypatch.setattr(api.harness.storage, "put", fail)
+        monkeypatch.setattr(api.harness.storage, "destroy_versions", deny)
         for failing in ("tokens/", "certificates/", "nothing/"):
             status, _ = await join(api, code)
             assert (status, len(tokens_of(api, "web-1"))) == ((200, 1) if failing == "nothing/" else (503, 0))
@@ -132,7 +136,7 @@ async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: py
 
 async def test_host_keeps_existing_token_that_cannot_access_certificate() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         code = await create_enrollment_code(api)
         for headers, reason in (
             (api.token(username="bob"), "an agent can have only one owner"),
@@ -153,7 +157,7 @@ async def test_host_keeps_existing_token_that_cannot_access_certificate() -> Non
 @pytest.mark.parametrize("hosts", [("web-1",), ("web-1", "web-2")])
 async def test_requesting_token_is_bound_unless_other_hosts_use_the_token(pattern: str, hosts: tuple[str, ...]) -> None:
     async with open_api() as api:
-        certificate = (await api.world.certificates.request(ALICE, certificate_params())).certificate
+        certificate = (await api.harness.certificates.request(ALICE, certificate_params())).certificate
         tokens = api.services.access.tokens
         params = TokenParams(username="alice", scope=(Scope.READ, Scope.CREATE, Scope.UPDATE), domains=(pattern,))
         token, bearer = await tokens.create_token(params)
@@ -170,17 +174,17 @@ async def test_requesting_token_is_bound_unless_other_hosts_use_the_token(patter
 
 async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         code = await create_enrollment_code(api)
         metadata = api.services.certificates.actions.get_metadata(
-            next(iter(api.world.state.certificates.items()))[1].id, ALL_CERTIFICATES
+            next(iter(api.harness.state.certificates.items()))[1].id, ALL_CERTIFICATES
         )
         await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
         await api.settle()
         status, problem = await join(api, code)
         assert status == 404
         assert metadata.key in problem["detail"]
-        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         own = api.services.certificates.actions.get_metadata(metadata.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
             await api.services.access.host_enrollment.create_enrollment_code(
@@ -189,17 +193,17 @@ async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key()
 
 
 async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
-    await api.world.certificates.update(ALICE, certificate_params(domain=domain, **changes))
+    await api.harness.certificates.update(ALICE, certificate_params(domain=domain, **changes))
 
 
 async def test_host_sees_only_its_certificate_after_names_change() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(san="old.example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(san="old.example.com"))
         _, enrollment = await join(api, await create_enrollment_code(api))
         await edit(api, san="new.example.com")
-        await api.world.certificates.request(ALICE, certificate_params(domain="new.example.com"))
-        await api.world.certificates.request(ALICE, certificate_params(domain="old.example.com"))
-        await api.world.certificates.request(ALICE, certificate_params(name="second"))
+        await api.harness.certificates.request(ALICE, certificate_params(domain="new.example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(domain="old.example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(name="second"))
         assert await list_visible_domains(api, enrollment["token"]) == {"example.com"}
         response = await api.client.get("/api/v1/events", headers={"Authorization": f"Bearer {enrollment['token']}"})
         assert len((await response.get_json())["certificates"]) == 1
@@ -214,7 +218,7 @@ async def test_host_sees_only_its_certificate_after_names_change() -> None:
 
 async def test_host_keeps_named_certificate_after_domain_change() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        await api.harness.certificates.request(ALICE, certificate_params(name="shop"))
         _, enrollment = await join(api, await create_enrollment_code(api))
         await edit(api, "other.example", name="shop")
         assert await list_visible_domains(api, enrollment["token"]) == {"other.example"}
@@ -223,13 +227,13 @@ async def test_host_keeps_named_certificate_after_domain_change() -> None:
 async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> None:
     """The certificate may have been deleted because its host was decommissioned."""
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         _, enrollment = await join(api, await create_enrollment_code(api))
         for san, reached in (("", {"example.com"}), ("admin.example.com", set())):
             await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
             await api.settle()
             assert await list_visible_domains(api, enrollment["token"]) == set()
-            await api.world.certificates.request(ALICE, certificate_params(san=san))
+            await api.harness.certificates.request(ALICE, certificate_params(san=san))
             assert await list_visible_domains(api, enrollment["token"]) == reached
             await api.services.access.host_token_binder.bind_legacy_tokens()
             assert await list_visible_domains(api, enrollment["token"]) == reached
@@ -237,15 +241,15 @@ async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> 
 
 async def test_host_and_install_command_apply_to_a_replacement_from_the_same_issuer_only() -> None:
     async with open_api() as api:
-        first = await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        first = await api.harness.certificates.request(ALICE, certificate_params(name="shop"))
         _, enrollment = await join(api, await create_enrollment_code(api))
         code = await create_enrollment_code(api)
-        await api.world.removal.delete(first.certificate.id, revoke=True)
-        api.world.state.publish_certificate(replace(first.certificate, uid="another", issuer="private"))
+        await api.harness.removal.delete(first.certificate.id, revoke=True)
+        api.harness.state.publish_certificate(replace(first.certificate, uid="another", issuer="private"))
         assert (await join(api, code, "web-2"))[0] == 409
         assert await list_visible_domains(api, enrollment["token"]) == set()
-        api.world.state.unpublish_certificate(first.certificate.key)
-        await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        api.harness.state.unpublish_certificate(first.certificate.key)
+        await api.harness.certificates.request(ALICE, certificate_params(name="shop"))
         assert (await join(api, code, "web-2"))[1]["token"]
         await edit(api, "other.example", name="shop")
         assert await list_visible_domains(api, enrollment["token"]) == {"other.example"}
@@ -253,19 +257,19 @@ async def test_host_and_install_command_apply_to_a_replacement_from_the_same_iss
 
 async def test_lock_out_revokes_the_deleted_certificate_of_a_host_and_spares_its_successor() -> None:
     async with open_api() as api:
-        held = await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        held = await api.harness.certificates.request(ALICE, certificate_params(name="shop"))
         _, enrollment = await join(api, await create_enrollment_code(api))
         headers = {"Authorization": f"Bearer {enrollment['token']}"}
         report = {"host": "web-1", "version": "1", "certificates": []}
         await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
-        await api.world.removal.delete(held.certificate.id, revoke=False)
-        await api.world.certificates.request(ALICE, certificate_params(name="shop", domain="other.example"))
+        await api.harness.removal.delete(held.certificate.id, revoke=False)
+        await api.harness.certificates.request(ALICE, certificate_params(name="shop", domain="other.example"))
         response = await api.client.post(
             "/api/v1/hosts/lock-out", json={"owner": "alice", "host": "web-1"}, headers=ADMIN
         )
         assert response.status_code < 300, await response.get_data()
-        assert [cert for cert, _ in api.world.ca.revoked] == [held.cert]
-        assert not api.world.state.open_operations
+        assert [cert for cert, _ in api.harness.ca.revoked] == [held.cert]
+        assert not api.harness.state.open_operations
 
 
 async def test_previous_release_token_follows_its_original_certificates() -> None:
@@ -287,22 +291,22 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
     }
     async with open_api() as api:
         at = api.services.access.host_token_binder
-        await api.world.storage.put("tokens/alice/t-1", record, expected=0)
-        api.world.state.tokens.publish("t-1", token_from_json("t-1", record))
+        await api.harness.storage.put("tokens/alice/t-1", record, expected=0)
+        api.harness.state.tokens.publish("t-1", token_from_json("t-1", record))
         bearer = encode_bearer_token("t-1", "s")
         wildcard = {"dns_challenge": "rfc2136"}
-        await api.world.certificates.request(
+        await api.harness.certificates.request(
             ALICE, certificate_params(domain="*.example.com", san="example.com", **wildcard)
         )
-        await api.world.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
-        await api.world.certificates.request(ALICE, certificate_params(san="never.example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
+        await api.harness.certificates.request(ALICE, certificate_params(san="never.example.com"))
         await edit(api, "shop.example.com", san="new.example.com")
         assert await list_visible_domains(api, bearer) == {"*.example.com"}
 
         assert await at.bind_legacy_tokens() == {"tokens": 1}
         assert await at.bind_legacy_tokens() == {"tokens": 0}
         assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}
-        stored = (await api.world.storage.get("tokens/alice/t-1")).value
+        stored = (await api.harness.storage.get("tokens/alice/t-1")).value
         assert stored.pop("provenance")["host"] == record["purpose"].removeprefix("host ")
         assert len(stored.pop("bindings")) == 2
         assert stored == record | {"certificates": ["alice/test/*.example.com", "alice/test/shop.example.com"]}

@@ -56,7 +56,7 @@ async def test_token_that_loses_access_gets_no_further_event(loss, autojump_cloc
     async with open_node() as node:
         expires = format_go_time(node.api.services.clock.now() + timedelta(seconds=20))
         stream = await node.open_stream(node.api.token(expires=expires))
-        tokens = node.api.world.state.tokens
+        tokens = node.api.harness.state.tokens
         token = tokens.get("t-alice-")
         changes = {
             "narrowed": {"domains": ("b.example",), "limits_reading": True},
@@ -150,7 +150,7 @@ async def test_list_version_identifies_everything_that_an_agent_reads_from_the_l
     rng = random.Random(0)
     lists_by_version = {}
     async with open_api() as api:
-        state = api.world.state
+        state = api.harness.state
         headers = api.token()
         access = state.tokens.get("t-alice-").read_access
         template = Certificate(owner="alice", issuer="test", quoted_csr=encode_quoted_text("csr"))

@@ -35,10 +35,10 @@ async def test_poll_without_digest_returns_current_state_immediately() -> None:
 
 async def test_digest_matches_metadata_list() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         event = await (await api.client.get(EVENTS, headers=api.token())).get_json()
         assert event["digest"] == compute_certificates_digest(
-            api.world.certificates.list(CertificateAccessFilter("alice"))
+            api.harness.certificates.list(CertificateAccessFilter("alice"))
         )
 
 
@@ -101,8 +101,8 @@ async def test_token_revocation_ends_poll() -> None:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(poll)
                 await wait_all_tasks_blocked(0.05)
-                for token, _ in list(api.world.state.tokens.items()):
-                    api.world.state.tokens.remove(token)
+                for token, _ in list(api.harness.state.tokens.items()):
+                    api.harness.state.tokens.remove(token)
         assert statuses == [401]
         assert (await api.client.get(EVENTS)).status_code == 401
 

@@ -51,10 +51,10 @@ async def discover(api: Api) -> x509.Certificate:
 async def issue_as_earlier_release(api: Api, domain: str) -> x509.Certificate:
     leaf = await issue(api, domain)
     path = f"certificates/alice/test/{domain}"
-    record = dict((await api.world.storage.get(path)).value or {})
+    record = dict((await api.harness.storage.get(path)).value or {})
     del record["leaf_sha256"]
-    api.world.storage.seed(path, record)
-    api.world.state.publish_certificate(certificate_from_json(record))
+    api.harness.storage.seed(path, record)
+    api.harness.state.publish_certificate(certificate_from_json(record))
     return leaf
 
 
@@ -107,13 +107,13 @@ async def test_expired_versions_are_found_in_the_history(monkeypatch: pytest.Mon
 
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        api.world.ca.now = clock.now
+        api.harness.ca.now = clock.now
         expired = await issue(api, "a.example")
         clock.at += timedelta(days=100)
         valid = await renew(api, "a.example")
         await renew(api, "a.example")
         with monkeypatch.context() as patch:
-            patch.setattr(api.world.storage, "list_versions", deny)
+            patch.setattr(api.harness.storage, "list_versions", deny)
             assert await find_kinds(api, sha256(valid)) == ["earlier"]
             assert not (await search(api, sha256(expired)))["complete"]
         for text in (sha256(expired), f"{expired.serial_number:x}"):
@@ -123,7 +123,7 @@ async def test_expired_versions_are_found_in_the_history(monkeypatch: pytest.Mon
 
 async def test_destroyed_version_is_found_in_the_audit_log_of_its_owner() -> None:
     async with open_api() as api, audited(api):
-        api.world.audit.record_action(
+        api.harness.audit.record_action(
             action="issuer.revoke", subject=None, actor="API key", owner="alice", detail="serial 4a1f3c29b7e"
         )
         await api.settle()
@@ -141,9 +141,9 @@ async def test_revoked_certificate_is_found_in_any_part_of_the_audit_log(autojum
         await call(api, "DELETE", "certificate/web?owner=alice&revoke=true")
         assert await find_kinds(api, "leak.example") == ["revoked"]
         for _ in range(240):  # more segments than the shared map and one search of the log cover
-            api.world.audit.record_action(action="login", subject=None)
+            api.harness.audit.record_action(action="login", subject=None)
             await trio.sleep(4)
-    async with open_api(storage=api.world.storage) as restarted, audited(restarted):
+    async with open_api(storage=api.harness.storage) as restarted, audited(restarted):
         strangers = (
             restarted.token(username="bob"),
             restarted.token(Scope.CREATE),
@@ -165,14 +165,14 @@ async def test_storage_outage_is_reported_and_memory_is_still_searched() -> None
         earlier = await issue(api, "a.example")
         await renew(api, "a.example")
         admin = await administrator(api)
-        api.world.storage.down = StorageUnavailable("storage is sealed")
+        api.harness.storage.down = StorageUnavailable("storage is sealed")
         assert await find_kinds(api, f"{earlier.serial_number:x}") == ["earlier"]
         response = await search(api, sha256(earlier))
         assert (response["results"], response["complete"]) == ([], False)
         text = (await admin.get(f"find?q={sha256(earlier)}")).text
         assert "storage is sealed" in text
         assert "Nothing matches" not in text
-        api.world.storage.down = None
+        api.harness.storage.down = None
         assert await find_kinds(api, sha256(earlier)) == ["earlier"]
 
 
@@ -184,13 +184,13 @@ async def test_later_searches_read_only_their_matches(monkeypatch: pytest.Monkey
         await search(api, "ab" * 32)
         await search(api, "3.example")
         paths = set[str]()
-        get = api.world.storage.get
+        get = api.harness.storage.get
 
         async def record_read(key: str, version: int | None = None) -> Any:
             paths.add(key)
             return await get(key, version)
 
-        monkeypatch.setattr(api.world.storage, "get", record_read)
+        monkeypatch.setattr(api.harness.storage, "get", record_read)
         for text in ("cd" * 32, "2.example", sha256(leaves[0])):
             await search(api, text)
         assert {path for path in paths if "audit" not in path} == {"certificates/alice/test/0.example"}
@@ -200,9 +200,9 @@ async def test_exports_have_the_fingerprint_that_openssl_prints() -> None:
     async with open_api() as api:
         leaves = [await issue(api, "a.example"), await issue_as_earlier_release(api, "b.example"), await discover(api)]
         expected = [(await run_openssl(leaf, "-fingerprint -sha256")).partition("=")[2] for leaf in leaves]
-        api.world.storage.down = StorageUnavailable("storage is sealed")
+        api.harness.storage.down = StorageUnavailable("storage is sealed")
         assert [row["sha256"] for row in await export(api, "certificates")] == [expected[0], "unknown"]
-        api.world.storage.down = None
+        api.harness.storage.down = None
         rows = [*await export(api, "certificates"), *await export(api, "discovery")]
         assert [row["sha256"] for row in rows] == expected
         assert rows[0]["status"] == "Valid"
@@ -212,10 +212,10 @@ async def test_exports_have_the_fingerprint_that_openssl_prints() -> None:
 async def test_discovery_of_an_earlier_release_is_reported_until_it_is_submitted_again() -> None:
     async with open_api() as api:
         leaf = await discover(api)
-        ((key, value),) = api.world.cluster.items("sighting/")
+        ((key, value),) = api.harness.cluster.items("sighting/")
         record = msgspec.json.decode(value)
         del record["sha256"], record["sha1"]
-        api.world.cluster.put(key, msgspec.json.encode(record))
+        api.harness.cluster.put(key, msgspec.json.encode(record))
         assert "without a fingerprint" in (await search(api, sha256(leaf)))["gaps"][0]
         assert await find_kinds(api, f"serial={leaf.serial_number:x}") == ["discovered"]
         assert [row["sha256"] for row in await export(api, "discovery")] == ["unknown"]

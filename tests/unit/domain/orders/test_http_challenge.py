@@ -13,7 +13,7 @@ from acme_manager.config.schema import parse_section
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.errors import InvalidRequest
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 
 both_names = pytest.mark.parametrize("name", ["builtin", "kvring"])
 
@@ -37,17 +37,17 @@ def test_an_issuer_accepts_both_names(name):
 
 @pytest.mark.parametrize(("first", "second"), [("builtin", "kvring"), ("kvring", "builtin")])
 async def test_an_update_with_the_other_name_orders_no_certificate(first, second):
-    async with open_world() as world:
-        created = await world.certificates.request(ALICE, certificate_params(http_challenge=first))
-        updated = await world.certificates.update(ALICE, certificate_params(http_challenge=second))
+    async with open_harness() as harness:
+        created = await harness.certificates.request(ALICE, certificate_params(http_challenge=first))
+        updated = await harness.certificates.update(ALICE, certificate_params(http_challenge=second))
     assert updated.cert == created.cert
     assert created.certificate.http_challenge == updated.certificate.http_challenge == "kvring"
 
 
 async def test_a_typo_is_answered_with_the_new_name():
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest, match=r"supports: builtin, .*did you mean 'builtin'"):
-            await world.certificates.request(ALICE, certificate_params(http_challenge="bultin"))
+            await harness.certificates.request(ALICE, certificate_params(http_challenge="bultin"))
 
 
 @both_names

@@ -87,16 +87,16 @@ async def test_writes_are_forwarded_and_reads_are_local() -> None:
         assert (created.status_code, created.json()["domain"], created.headers["Owner"]) == (201, "a.example", "alice")
         changed = await client.put("/api/v1/certificate", json={**BODY, "labels": "a=b"}, headers=bearer)
         assert (changed.status_code, changed.json()["labels"]) == (200, "a=b")
-        leader_certificates = nodes.leader.api.world.state.certificates
+        leader_certificates = nodes.leader.api.harness.state.certificates
         assert [key for key, _ in leader_certificates.items()] == ["alice/test/a.example"]
-        assert len(nodes.follower.api.world.state.certificates) == 0
+        assert len(nodes.follower.api.harness.state.certificates) == 0
 
         assert (await client.delete("/api/v1/certificate/test/a.example", headers=bearer)).status_code == 204
         assert len(leader_certificates) == 0
         named = await client.post("/api/v1/certificate", json={**BODY, "name": "web"}, headers=bearer)
         assert named.status_code == 201
         assert (await client.delete("/api/v1/certificate/web?revoke=true", headers=bearer)).status_code == 204
-        assert len(nodes.leader.api.world.ca.revoked) == 1
+        assert len(nodes.leader.api.harness.ca.revoked) == 1
 
         token_response = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
         id = token_response.json()["id"]
@@ -105,10 +105,10 @@ async def test_writes_are_forwarded_and_reads_are_local() -> None:
             "/api/v1/token", json={"id": id, "username": "bob", "scope": ["read"]}, headers=ADMIN
         )
         assert (replaced.status_code, replaced.json()["token"] == token_response.json()["token"]) == (200, False)
-        assert nodes.leader.api.world.state.tokens.get(id) is not None
+        assert nodes.leader.api.harness.state.tokens.get(id) is not None
         assert (await client.get(f"/api/v1/token/{id}", headers=ADMIN)).status_code == 404
         assert (await client.delete(f"/api/v1/token/{id}", headers=ADMIN)).status_code == 204
-        assert nodes.leader.api.world.state.tokens.get(id) is None
+        assert nodes.leader.api.harness.state.tokens.get(id) is None
 
 
 async def test_an_api_key_must_be_valid_on_both_the_follower_and_the_leader() -> None:
@@ -289,7 +289,7 @@ async def test_token_purpose_is_not_forwarded_to_older_leader(
         open_server(replaced={"cluster": Follower(leader.url)}) as server,
         server.client() as client,
     ):
-        monkeypatch.setattr(server.api.world.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
+        monkeypatch.setattr(server.api.harness.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
         for change in (client.post, client.put):
             response = await change("/api/v1/token", json={**token, "purpose": "Anna, laptop"}, headers=ADMIN)
             assert (response.status_code, "upgrade all nodes" in response.json()["detail"]) == (409, True)
@@ -367,7 +367,7 @@ async def test_node_with_mismatched_storage_rejects_writes_with_reason() -> None
         response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert (response.status_code, response.json()["type"]) == (503, "/problems/wrong-storage")
         assert response.json()["detail"] == "the storage of this node, A, is not the cluster's, B"
-        assert len(nodes.leader.api.world.state.certificates) == 0
+        assert len(nodes.leader.api.harness.state.certificates) == 0
 
 
 @pytest.mark.parametrize("url", [None, NOWHERE, "ftp://127.0.0.1", "http://[", "nonsense"])
@@ -547,7 +547,7 @@ async def test_write_response_waits_for_local_replica() -> None:
                 assert not answers
                 nodes.cluster.caught_up.set()
         assert [response.status_code for response in answers] == [201]
-        assert nodes.cluster.awaited == [nodes.leader.api.world.cluster.get_latest_stamp()]
+        assert nodes.cluster.awaited == [nodes.leader.api.harness.cluster.get_latest_stamp()]
         assert (await client.post("/api/v1/certificate", json=BODY, headers=bearer)).status_code == 409
         assert len(nodes.cluster.awaited) == 1  # nothing was written
 
@@ -559,7 +559,7 @@ async def test_wait_for_lagging_replica_is_bounded() -> None:
             response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert response.status_code == 201
         assert [line["stamp"] for line in lines if "leader's latest write" in line["event"]] == [
-            nodes.leader.api.world.cluster.get_latest_stamp()
+            nodes.leader.api.harness.cluster.get_latest_stamp()
         ]
 
 
@@ -732,7 +732,7 @@ async def test_leader_that_is_about_to_step_down_leaves_new_writes_to_its_succes
             await trio.testing.wait_all_tasks_blocked()
             response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert response.status_code == 201
-        assert len(nodes.leader.api.world.state.certificates) == 1
+        assert len(nodes.leader.api.harness.state.certificates) == 1
 
 
 @pytest.mark.parametrize(("write_seconds", "closed_after"), [(3, 3), (100, 20)])

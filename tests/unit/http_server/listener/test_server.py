@@ -303,7 +303,7 @@ async def test_slow_client_receives_complete_long_list() -> None:
     ):
         for number in range(200):
             long = Certificate(owner="alice", issuer="a", domain=f"{number}.example", labels=f"note={'x' * 60_000}")
-            server.api.world.state.certificates.put(long.key, long)
+            server.api.harness.state.certificates.put(long.key, long)
         path = "/api/v1/certificate/metadata"
         async with client.stream("GET", path, headers=server.api.token()) as response:
             await trio.sleep(2 * SHORT_TIMEOUT_SECONDS)

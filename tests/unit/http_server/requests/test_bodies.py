@@ -16,7 +16,7 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.bodies import decode_json_body
 from acme_manager.util import concurrency
-from tests.unit.services.harness import open_world, token_params
+from tests.unit.services.harness import open_harness, token_params
 
 
 @pytest.mark.parametrize(
@@ -134,9 +134,9 @@ def test_requests_without_such_limits_ignore_any_unknown_field() -> None:
 
 
 async def test_search_for_credentials_in_a_long_field_yields(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_world() as world:
-        _, bearer = await world.tokens.create_token(token_params())
+    async with open_harness() as harness:
+        _, bearer = await harness.tokens.create_token(token_params())
         monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", -1)
         words = " ".join(f"{number:020}" for number in range(100))
         with trio.testing.assert_checkpoints(), pytest.raises(InvalidRequest, match=r"'text'.*contains an API key"):
-            await world.tokens.reject_credentials_in_fields({"days": 3, "text": f"{words} {bearer}"})
+            await harness.tokens.reject_credentials_in_fields({"days": 3, "text": f"{words} {bearer}"})

@@ -18,7 +18,7 @@ from tests.unit.api.harness import open_api
 from tests.unit.http_server.tls.server_certificates import issue_server_certificate
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.harness import World, open_world
+from tests.unit.services.harness import Harness, open_harness
 
 ON = TlsConfig(secret=bytes(32))
 
@@ -34,8 +34,8 @@ class Ring(SingleNode):
         return [{"name": f"n{number}", "state": "ACTIVE", "url": url} for number, url in enumerate(self.urls)]
 
 
-def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags: Any) -> TlsStatusMonitor:
-    settings = world.services.settings
+def watch(harness: Harness, tls: TlsConfig, ring: SingleNode | None = None, **flags: Any) -> TlsStatusMonitor:
+    settings = harness.services.settings
     settings.apply_config(attrs.evolve(settings.config, tls=tls))
     parsed_flags = Flags(**flags)
     return TlsStatusMonitor(
@@ -43,12 +43,12 @@ def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags:
         flags=parsed_flags,
         settings=settings,
         cluster=ring or Ring(),
-        plain_http=world.services.activity.plain_http,
+        plain_http=harness.services.activity.plain_http,
     )
 
 
-async def get_alert_titles(world: World) -> list[str]:
-    return [alert.title for alert in await compute_viewed_alerts(world.services)]
+async def get_alert_titles(harness: Harness) -> list[str]:
+    return [alert.title for alert in await compute_viewed_alerts(harness.services)]
 
 
 @pytest.mark.parametrize(
@@ -63,38 +63,41 @@ async def get_alert_titles(world: World) -> list[str]:
     ],
 )
 async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str, *, exposed: bool) -> None:
-    async with open_world() as world:
-        watched = watch(world, tls, listen_address=address)
+    async with open_harness() as harness:
+        watched = watch(harness, tls, listen_address=address)
         with capture_logs() as logs:
             for _ in range(2):
                 assert await watched.check_tls_status() == {}
         assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
-        assert world.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
-        assert ("The API does not use TLS" in await get_alert_titles(world)) is exposed
+        assert harness.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
+        assert ("The API does not use TLS" in await get_alert_titles(harness)) is exposed
 
 
 async def test_only_node_without_tls_reports_it_immediately() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         plain, secure = "http://10.0.0.1:8989", "https://10.0.0.1:8989"
         for urls, alone in (((plain, secure), True), ((plain, plain), False), ((secure, secure), False)):
-            status = await watch(world, TlsConfig(), Ring(*urls)).check_tls_status()
+            status = await watch(harness, TlsConfig(), Ring(*urls)).check_tls_status()
             assert ("tls" in status) is alone
-        assert await watch(world, ON, Ring(plain, secure)).check_tls_status() == {}
+        assert await watch(harness, ON, Ring(plain, secure)).check_tls_status() == {}
 
 
 async def test_plain_http_callers_are_listed_during_transition() -> None:
     async with open_api() as api:
-        await watch(api.world, attrs.evolve(ON, allow_plain_http=True)).check_tls_status()
+        await watch(api.harness, attrs.evolve(ON, allow_plain_http=True)).check_tls_status()
         headers = {**api.token(username="alice"), "User-Agent": "acme-manager-client/0.1"}
         await api.client.get("/api/v1/certificate/metadata", headers=headers)
         await api.client.get("/.well-known/acme-challenge/x")
         await api.client.get("/ready", headers={"X-Forwarded-Proto": "https"})
         assert [
-            (caller.owner, caller.program) for caller in api.world.services.activity.plain_http.recent_callers()
+            (caller.owner, caller.program) for caller in api.harness.services.activity.plain_http.recent_callers()
         ] == [("alice", "acme-manager-client/0.1")]
-        assert "The server still accepts requests without TLS" in await get_alert_titles(api.world)
-        with api.world.services.catalogue.certificates.watch_state(), api.world.services.activity.reports.subscribed():
-            needs = api.world.services.alerts.collector
+        assert "The server still accepts requests without TLS" in await get_alert_titles(api.harness)
+        with (
+            api.harness.services.catalogue.certificates.watch_state(),
+            api.harness.services.activity.reports.subscribed(),
+        ):
+            needs = api.harness.services.alerts.collector
             assert await compute_notified_alerts(needs, None) == {}, "people are at it"
 
 
@@ -106,9 +109,9 @@ async def test_login_page_explains_browser_certificate_warning() -> None:
             return await response.get_data(as_text=True)
 
         warned, readable = "uses a self-signed certificate", "others on the network can read"
-        await watch(api.world, TlsConfig()).check_tls_status()
+        await watch(api.harness, TlsConfig()).check_tls_status()
         assert readable in await page("http")
-        watched = watch(api.world, attrs.evolve(ON, names=("acme.example.com",)))
+        watched = watch(api.harness, attrs.evolve(ON, names=("acme.example.com",)))
         api.app.extensions[TLS_EXTENSION] = watched.tls
         await watched.check_tls_status()
         assert warned in await page("https")

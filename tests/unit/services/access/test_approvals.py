@@ -20,7 +20,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params, open_harness
 
 NAME = "api.pay.example"
 PROTECTING = Team(guards=("*.pay.example",))
@@ -32,60 +32,60 @@ def member_of(team, **restrictions):
     return ApprovalParticipant(name=f"oidc {team}-member", token=attrs.evolve(ALICE, username=team, **restrictions))
 
 
-async def ask(world, name=NAME, caller=ALICE, **params):
+async def ask(harness, name=NAME, caller=ALICE, **params):
     """Request a certificate that needs approval, and return the ID of the approval request."""
     with pytest.raises(ApprovalPending) as pending:
-        await world.certificates.request(caller, certificate_params(domain=name, **params))
+        await harness.certificates.request(caller, certificate_params(domain=name, **params))
     return pending.value.ids[0]
 
 
-def statuses(world):
+def statuses(harness):
     return {
-        (request.name, request.issuer): request.status for request in world.services.access.approvals.list_requests()
+        (request.name, request.issuer): request.status for request in harness.services.access.approvals.list_requests()
     }
 
 
-async def alert_titles(world, owner):
-    alerts = await compute_viewed_alerts(world.services, owner)
+async def alert_titles(harness, owner):
+    alerts = await compute_viewed_alerts(harness.services, owner)
     return [alert.title for alert in alerts if alert.page == "approvals"]
 
 
 async def test_approval_covers_only_the_requested_issuer():
-    async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        request_id = await ask(world)
-        assert await ask(world) == request_id
-        assert await alert_titles(world, "pay") == [f"alice requests approval for {NAME}"]
-        await world.services.access.approvals.approve(request_id, member_of("pay"))
-        assert await alert_titles(world, "alice") == [
+    async with open_harness(fallback={"other": MemoryCa()}) as harness:
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        request_id = await ask(harness)
+        assert await ask(harness) == request_id
+        assert await alert_titles(harness, "pay") == [f"alice requests approval for {NAME}"]
+        await harness.services.access.approvals.approve(request_id, member_of("pay"))
+        assert await alert_titles(harness, "alice") == [
             f"{NAME} for alice was approved: the certificate can now be issued"
         ]
-        await world.certificates.request(ALICE, certificate_params(domain=NAME))
-        assert await alert_titles(world, "alice") == await alert_titles(world, "pay") == []
-        await ask(world, issuer="other")
-        assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED, (NAME, "other"): ApprovalStatus.PENDING}
+        await harness.certificates.request(ALICE, certificate_params(domain=NAME))
+        assert await alert_titles(harness, "alice") == await alert_titles(harness, "pay") == []
+        await ask(harness, issuer="other")
+        assert statuses(harness) == {(NAME, "test"): ApprovalStatus.APPROVED, (NAME, "other"): ApprovalStatus.PENDING}
 
 
 async def test_every_protecting_team_must_approve_and_one_denial_blocks():
-    async with open_world() as world:
-        teams, approvals = world.services.access.teams, world.services.access.approvals
+    async with open_harness() as harness:
+        teams, approvals = harness.services.access.teams, harness.services.access.approvals
         await teams.save_team("pay", PROTECTING)
         await teams.save_team("security", Team(guards=(NAME,), contact="sec@example"))
-        request_id = await ask(world)
+        request_id = await ask(harness)
         await approvals.approve(request_id, member_of("pay"))
-        await ask(world)
+        await ask(harness)
         await approvals.deny(request_id, member_of("security"))
         await approvals.approve(request_id, member_of("pay"))
         with pytest.raises(NameNotAllowed, match=r"denied by security-member. Ask the team 'security' \(sec@example\)"):
-            await world.certificates.request(ALICE, certificate_params(domain=NAME))
+            await harness.certificates.request(ALICE, certificate_params(domain=NAME))
         with pytest.raises(Conflict, match="its status is denied"):
             await approvals.withdraw(request_id, REQUESTER)
         await approvals.approve(request_id, member_of("security"))
         await teams.save_team("late", Team(guards=(NAME,)))
-        await ask(world)
+        await ask(harness)
         assert approvals.get_request(request_id, ADMIN).outstanding_teams == ["late"]
         await approvals.approve(request_id, ADMIN)
-        await world.certificates.request(ALICE, certificate_params(domain=NAME))
+        await harness.certificates.request(ALICE, certificate_params(domain=NAME))
 
 
 async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0():
@@ -95,11 +95,11 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
         by: str = ""
         at: int = 0
 
-    async with open_world() as world:
-        approvals = world.services.access.approvals
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        denied = await approvals.deny(await ask(world), member_of("pay"), "Use shop.example")
-        (alert,) = await compute_viewed_alerts(world.services, "alice")
+    async with open_harness() as harness:
+        approvals = harness.services.access.approvals
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        denied = await approvals.deny(await ask(harness), member_of("pay"), "Use shop.example")
+        (alert,) = await compute_viewed_alerts(harness.services, "alice")
         assert alert.detail == "Reason: Use shop.example"
         (decision,) = denied.decisions
         earlier = msgspec.json.decode(msgspec.json.encode(decision), type=EarlierDecision)
@@ -108,17 +108,17 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
 
 
 async def test_pending_count_follows_requests_and_teams():
-    async with open_world() as world:
-        teams, approvals = world.services.access.teams, world.services.access.approvals
+    async with open_harness() as harness:
+        teams, approvals = harness.services.access.teams, harness.services.access.approvals
 
         async def count_pending():
             count = await approvals.count_pending_requests(ADMIN)
-            assert count == list(statuses(world).values()).count(ApprovalStatus.PENDING)
+            assert count == list(statuses(harness).values()).count(ApprovalStatus.PENDING)
             return count
 
         await teams.save_team("pay", PROTECTING)
         await teams.save_team("security", Team(guards=("b.pay.example",)))
-        approved, denied, withdrawn, _ = [await ask(world, f"{label}.pay.example") for label in "abcd"]
+        approved, denied, withdrawn, _ = [await ask(harness, f"{label}.pay.example") for label in "abcd"]
         assert await count_pending() == 4
         assert await approvals.count_pending_requests(member_of("security")) == 1
         await approvals.approve(approved, ADMIN)
@@ -134,50 +134,50 @@ async def test_pending_count_follows_requests_and_teams():
 
 
 async def test_repeated_count_neither_decodes_requests_nor_matches_names(monkeypatch):
-    async with open_world() as world:
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        await ask(world)
-        assert await world.services.access.approvals.count_pending_requests(ADMIN) == 1
+    async with open_harness() as harness:
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        await ask(harness)
+        assert await harness.services.access.approvals.count_pending_requests(ADMIN) == 1
         with monkeypatch.context() as patch:
             patch.delattr(msgspec.json, "decode")
             patch.delattr(Team, "protects_name")
-            assert await world.services.access.approvals.count_pending_requests(ADMIN) == 1
+            assert await harness.services.access.approvals.count_pending_requests(ADMIN) == 1
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
-    async with open_world() as world:
-        await world.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
-        await world.services.access.teams.save_team("alice", Team(guards=("www.example",)))
-        await world.certificates.request(ALICE, certificate_params(domain="www.example"))
-        await ask(world, "*.example", dns_challenge="dns")
+    async with open_harness() as harness:
+        await harness.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
+        await harness.services.access.teams.save_team("alice", Team(guards=("www.example",)))
+        await harness.certificates.request(ALICE, certificate_params(domain="www.example"))
+        await ask(harness, "*.example", dns_challenge="dns")
 
 
 async def test_requests_and_approvals_can_be_withdrawn():
-    async with open_world() as world:
-        approvals = world.services.access.approvals
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        request_id = await ask(world)
+    async with open_harness() as harness:
+        approvals = harness.services.access.approvals
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        request_id = await ask(harness)
         with pytest.raises(AccessDenied, match="only 'alice' can withdraw"):
             await approvals.withdraw(request_id, member_of("pay"))
         await approvals.withdraw(request_id, REQUESTER)
-        assert statuses(world) == {}
-        await approvals.approve(await ask(world), member_of("pay"))
+        assert statuses(harness) == {}
+        await approvals.approve(await ask(harness), member_of("pay"))
         with pytest.raises(AccessDenied):
             await approvals.withdraw(request_id, REQUESTER)
         await approvals.withdraw(request_id, member_of("pay"))
         with pytest.raises(Conflict, match="its status is withdrawn"):
             await approvals.approve(request_id, member_of("pay"))
-        await approvals.approve(await ask(world), member_of("pay"))
-        stored = await world.certificates.request(ALICE, certificate_params(domain=NAME))
+        await approvals.approve(await ask(harness), member_of("pay"))
+        stored = await harness.certificates.request(ALICE, certificate_params(domain=NAME))
         await approvals.withdraw(request_id, member_of("pay"))
-        await world.certificates.renew(stored.certificate.id, "due")
+        await harness.certificates.renew(stored.certificate.id, "due")
 
 
 async def test_approvers_own_restrictions_apply():
-    async with open_world() as world:
-        approvals = world.services.access.approvals
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        request_id = await ask(world)
+    async with open_harness() as harness:
+        approvals = harness.services.access.approvals
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        request_id = await ask(harness)
         for outsider in (
             member_of("blog"),
             member_of("pay", domains=("blog.example",)),
@@ -202,76 +202,76 @@ async def test_approvers_own_restrictions_apply():
 
 
 async def test_repeating_requester_cannot_approve_the_request():
-    async with open_world() as world:
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        request_id = await ask(world)
-        await ask(world, caller=attrs.evolve(ALICE, id="oidc pay-member"))
+    async with open_harness() as harness:
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        request_id = await ask(harness)
+        await ask(harness, caller=attrs.evolve(ALICE, id="oidc pay-member"))
         with pytest.raises(Conflict, match="can't approve your own request"):
-            await world.services.access.approvals.approve(request_id, member_of("pay"))
+            await harness.services.access.approvals.approve(request_id, member_of("pay"))
 
 
 async def test_concurrent_decisions_all_count():
-    async with open_world() as world:
+    async with open_harness() as harness:
         for team in ("pay", "security"):
-            await world.services.access.teams.save_team(team, PROTECTING)
-        request_id = await ask(world)
+            await harness.services.access.teams.save_team(team, PROTECTING)
+        request_id = await ask(harness)
         async with trio.open_nursery() as nursery:
             for team in ("pay", "security"):
-                nursery.start_soon(world.services.access.approvals.approve, request_id, member_of(team))
-        assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
+                nursery.start_soon(harness.services.access.approvals.approve, request_id, member_of(team))
+        assert statuses(harness) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
 async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypatch):
     monkeypatch.setattr(approvals_module, "MAX_OPEN_REQUESTS_PER_OWNER", 2)
     clock = MovableClock()
-    async with open_world(clock=clock) as world:
-        approvals = world.services.access.approvals
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        await approvals.approve(await ask(world), ADMIN)
-        await approvals.deny(await ask(world, "a.pay.example"), ADMIN)
-        await ask(world, "b.pay.example")
+    async with open_harness(clock=clock) as harness:
+        approvals = harness.services.access.approvals
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        await approvals.approve(await ask(harness), ADMIN)
+        await approvals.deny(await ask(harness, "a.pay.example"), ADMIN)
+        await ask(harness, "b.pay.example")
         with pytest.raises(NameNotAllowed, match="may have at most 2 pending or denied requests"):
-            await world.certificates.request(ALICE, certificate_params(domain="c.pay.example"))
-        await ask(world, "b.pay.example")
-        await ask(world, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))
+            await harness.certificates.request(ALICE, certificate_params(domain="c.pay.example"))
+        await ask(harness, "b.pay.example")
+        await ask(harness, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))
         clock.at += timedelta(days=32)
-        await world.base.collections.clean_up()
-        assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
+        await harness.base.collections.clean_up()
+        assert statuses(harness) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
 async def test_requests_survive_a_leader_change_and_a_restart():
     storage, cluster = MemoryStorage(FixedClock()), SingleNode()
     expected = {(NAME, "test"): ApprovalStatus.APPROVED, ("new.pay.example", "test"): ApprovalStatus.PENDING}
-    async with open_world(storage, cluster=cluster) as world:
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        await world.services.access.approvals.approve(await ask(world), ADMIN)
-        await ask(world, "new.pay.example")  # the leader stops before it has stored this request
-    async with open_world(storage, cluster=cluster) as successor:
+    async with open_harness(storage, cluster=cluster) as harness:
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        await harness.services.access.approvals.approve(await ask(harness), ADMIN)
+        await ask(harness, "new.pay.example")  # the leader stops before it has stored this request
+    async with open_harness(storage, cluster=cluster) as successor:
         assert statuses(successor) == expected
-    async with open_world(storage) as restarted:
+    async with open_harness(storage) as restarted:
         assert statuses(restarted) == expected
 
 
 async def test_records_of_format_16_keep_their_meaning():
-    async with open_world(fallback={"other": MemoryCa()}) as world:
-        approvals, now = world.services.access.approvals, to_unix_milliseconds(world.services.clock.now())
-        await world.services.access.teams.save_team("pay", PROTECTING)
-        await world.services.access.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
-        world.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
-        world.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
+    async with open_harness(fallback={"other": MemoryCa()}) as harness:
+        approvals, now = harness.services.access.approvals, to_unix_milliseconds(harness.services.clock.now())
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        await harness.services.access.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
+        harness.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
+        harness.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
         ids = {request.name: request.id for request in approvals.list_requests()}
         for issuer in ("test", "other"):
-            await world.certificates.request(ALICE, certificate_params(domain=NAME, issuer=issuer))
+            await harness.certificates.request(ALICE, certificate_params(domain=NAME, issuer=issuer))
             with pytest.raises(NameNotAllowed, match="denied by sam"):
-                await world.certificates.request(ALICE, certificate_params(domain="no.pay.example", issuer=issuer))
+                await harness.certificates.request(ALICE, certificate_params(domain="no.pay.example", issuer=issuer))
         with pytest.raises(Conflict, match="your own request"):
             await approvals.approve(ids["open.pay.example"], member_of("pay"))
         with pytest.raises(NotFound):  # it would cover issuers that this approver may not use
             await approvals.approve(ids["no.pay.example"], member_of("pay", issuers=("test",)))
         await approvals.withdraw(ids["unused.pay.example"], member_of("pay"))
-        await ask(world, "open.pay.example")
-        assert world.services.access.teams.get_team("alice").agreed == (NAME,)
-        assert statuses(world) == {
+        await ask(harness, "open.pay.example")
+        assert harness.services.access.teams.get_team("alice").agreed == (NAME,)
+        assert statuses(harness) == {
             (NAME, ""): ApprovalStatus.APPROVED,
             ("no.pay.example", ""): ApprovalStatus.DENIED,
             ("open.pay.example", "test"): ApprovalStatus.PENDING,
@@ -279,24 +279,24 @@ async def test_records_of_format_16_keep_their_meaning():
 
 
 async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch):
-    async with open_world() as world:
-        monkeypatch.setattr(world.cluster, "get_data_format", lambda: 16)
-        teams, approvals = world.services.access.teams, world.services.access.approvals
+    async with open_harness() as harness:
+        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: 16)
+        teams, approvals = harness.services.access.teams, harness.services.access.approvals
         for team in ("pay", "security"):
             await teams.save_team(team, PROTECTING)
-        request_id = await ask(world)
-        assert json.loads(world.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
+        request_id = await ask(harness)
+        assert json.loads(harness.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
         assert (
-            await world.services.certificates.queued_requests.add(
+            await harness.services.certificates.queued_requests.add(
                 ALICE, None, certificate_params(domain=NAME), [request_id]
             )
             is None
         )
         await approvals.approve(request_id, member_of("pay"))
-        await ask(world)
+        await ask(harness)
         await approvals.approve(request_id, member_of("security"))
-        await world.services.store_shared_changes({})
+        await harness.services.store_shared_changes({})
         assert teams.get_team("alice").agreed == (NAME,)
-        assert not world.cluster.items("approval/")
+        assert not harness.cluster.items("approval/")
         await teams.save_team("alice", Team())
-        assert statuses(world) == {}
+        assert statuses(harness) == {}

@@ -20,19 +20,19 @@ from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.harness import open_acme_test_server
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_harness
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 
 
-def restrict(world, issuer="test"):
-    settings = world.services.settings
+def restrict(harness, issuer="test"):
+    settings = harness.services.settings
     issuers = {**settings.issuers, issuer: attrs.evolve(settings.issuers[issuer], restricted=True)}
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
-def domains_of(world, owner="alice"):
-    return sorted(certificate.domain for certificate in world.state.certificates.records_of_owner(owner))
+def domains_of(harness, owner="alice"):
+    return sorted(certificate.domain for certificate in harness.state.certificates.records_of_owner(owner))
 
 
 @pytest.mark.parametrize(
@@ -54,25 +54,25 @@ def domains_of(world, owner="alice"):
     ],
 )
 async def test_restricted_issuer_needs_a_grant_by_name(caller, team_issuers, allowed):
-    async with open_world() as world:
-        restrict(world)
-        await world.services.access.teams.save_team("alice", Team(issuers=team_issuers))
-        choices = await world.services.certificates.request_choices.list_choices(caller, any_owner=False)
+    async with open_harness() as harness:
+        restrict(harness)
+        await harness.services.access.teams.save_team("alice", Team(issuers=team_issuers))
+        choices = await harness.services.certificates.request_choices.list_choices(caller, any_owner=False)
         with suppress(NameNotAllowed):
-            await world.certificates.request(caller, certificate_params(domain="a.example"))
-        assert bool(domains_of(world, caller.username)) is allowed
+            await harness.certificates.request(caller, certificate_params(domain="a.example"))
+        assert bool(domains_of(harness, caller.username)) is allowed
         assert ("test" in [issuer.name for issuer in choices.issuers]) is allowed
 
 
 async def test_certificate_from_before_the_restriction_renews_but_gains_no_name():
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(domain="a.example"))
-        restrict(world)
-        await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.example"))
-        await world.certificates.update(ALICE, certificate_params(domain="a.example", key_type="ec384"))
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(domain="a.example"))
+        restrict(harness)
+        await harness.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.example"))
+        await harness.certificates.update(ALICE, certificate_params(domain="a.example", key_type="ec384"))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
-            await world.certificates.update(ALICE, certificate_params(domain="a.example", san="admin.example"))
-        choices = await world.services.certificates.request_choices.list_choices(
+            await harness.certificates.update(ALICE, certificate_params(domain="a.example", san="admin.example"))
+        choices = await harness.services.certificates.request_choices.list_choices(
             ALICE, any_owner=False, current_issuer="test"
         )
         assert "test" in [issuer.name for issuer in choices.issuers]
@@ -80,64 +80,66 @@ async def test_certificate_from_before_the_restriction_renews_but_gains_no_name(
 
 @pytest.mark.parametrize("first_csr", ["", csr_for("a.example")], ids=["server key", "CSR"])
 async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with_a_grant(first_csr):
-    async with open_world() as world:
-        restrict(world)
+    async with open_harness() as harness:
+        restrict(harness)
         granted = attrs.evolve(ALICE, issuers=("test",))
-        await world.certificates.request(granted, certificate_params(domain="a.example", csr=first_csr))
-        await world.certificates.update(ALICE, certificate_params(domain="a.example", csr=first_csr, days=7))
+        await harness.certificates.request(granted, certificate_params(domain="a.example", csr=first_csr))
+        await harness.certificates.update(ALICE, certificate_params(domain="a.example", csr=first_csr, days=7))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
-            await world.certificates.update(ALICE, certificate_params(domain="a.example", csr=csr_for("a.example")))
-        await world.certificates.update(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
+            await harness.certificates.update(ALICE, certificate_params(domain="a.example", csr=csr_for("a.example")))
+        await harness.certificates.update(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
 
 
 async def test_certificate_of_a_restricted_issuer_switches_to_a_server_key_only_with_a_grant():
-    async with open_world() as world:
-        restrict(world)
+    async with open_harness() as harness:
+        restrict(harness)
         granted = attrs.evolve(ALICE, issuers=("test",))
-        await world.certificates.request(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
+        await harness.certificates.request(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
-            await world.certificates.update(ALICE, certificate_params(domain="a.example"))
-        assert (await world.certificates.update(granted, certificate_params(domain="a.example"))).private_key
+            await harness.certificates.update(ALICE, certificate_params(domain="a.example"))
+        assert (await harness.certificates.update(granted, certificate_params(domain="a.example"))).private_key
 
 
 async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_after_a_move_there():
-    async with open_world(fallback={"private": MemoryCa()}) as world:
-        restrict(world, "private")
-        await world.certificates.request(ALICE, certificate_params(name="web", domain="a.example"))
+    async with open_harness(fallback={"private": MemoryCa()}) as harness:
+        restrict(harness, "private")
+        await harness.certificates.request(ALICE, certificate_params(name="web", domain="a.example"))
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
-            await world.certificates.update(ALICE, certificate_params(name="web", domain="a.example", issuer="private"))
-        await world.operations.start_operation(
+            await harness.certificates.update(
+                ALICE, certificate_params(name="web", domain="a.example", issuer="private")
+            )
+        await harness.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
         )
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
-            await world.certificates.update(
+            await harness.certificates.update(
                 ALICE, certificate_params(name="web", domain="a.example", san="admin.example")
             )
-        updated = await world.certificates.update(
+        updated = await harness.certificates.update(
             ALICE, certificate_params(name="web", domain="a.example", key_type="ec384")
         )
         assert updated.certificate.moved_to == "private"
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
-            await world.certificates.update(
+            await harness.certificates.update(
                 ALICE, certificate_params(name="web", domain="a.example", san="admin.example")
             )
 
 
 async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new_issuer():
-    async with open_world(fallback={"private": MemoryCa()}) as world:
-        await world.certificates.request(ALICE, certificate_params(domain="a.example"))
-        await world.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
-        await world.operations.start_operation(
+    async with open_harness(fallback={"private": MemoryCa()}) as harness:
+        await harness.certificates.request(ALICE, certificate_params(domain="a.example"))
+        await harness.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
+        await harness.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
         )
         with pytest.raises(NameNotAllowed):
-            await world.certificates.update(ALICE, certificate_params(domain="a.example", san="pay.example"))
-        assert [request.issuer for request in world.services.access.approvals.list_requests()] == ["private"]
+            await harness.certificates.update(ALICE, certificate_params(domain="a.example", san="pay.example"))
+        assert [request.issuer for request in harness.services.access.approvals.list_requests()] == ["private"]
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
     async with open_acme_test_server() as site:
-        restrict(site.world)
+        restrict(site.harness)
         assert "test" not in (await site.eab(await site.token()))["directories"]
         response, problem = await (await site.registered()).order("www.example.com")
         assert (response.status_code, problem["type"].rpartition(":")[2]) == (403, "unauthorized")
@@ -149,7 +151,7 @@ async def test_acme_account_without_a_grant_renews_only_its_own_certificate():
     async with open_acme_test_server() as site:
         client = await site.registered()
         await client.certificate("www.example.com")
-        restrict(site.world)
+        restrict(site.harness)
         await client.certificate("www.example.com")
 
         other_client = await site.registered()
@@ -158,13 +160,15 @@ async def test_acme_account_without_a_grant_renews_only_its_own_certificate():
 
 
 async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
-    async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.certificates.request(ALICE, certificate_params(name="old", domain="old.example"))
-        await world.services.access.teams.save_team("alice", Team(names=("*.shop.example",)))
+    async with open_harness(fallback={"other": MemoryCa()}) as harness:
+        await harness.certificates.request(ALICE, certificate_params(name="old", domain="old.example"))
+        await harness.services.access.teams.save_team("alice", Team(names=("*.shop.example",)))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
-            await world.certificates.request(ALICE, certificate_params(domain="old.example", issuer="other"))
+            await harness.certificates.request(ALICE, certificate_params(domain="old.example", issuer="other"))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
-            await world.certificates.update(ALICE, certificate_params(name="old", domain="old.example", issuer="other"))
+            await harness.certificates.update(
+                ALICE, certificate_params(name="old", domain="old.example", issuer="other")
+            )
 
 
 @pytest.mark.parametrize("expired", [False, True])
@@ -179,21 +183,21 @@ async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
 )
 async def test_restore_is_authorized_like_a_new_request(owner, team, expired):
     clock = MovableClock()
-    async with open_world(clock=clock) as world:
-        deleted = (await world.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate.id
-        await world.certificates.request(ALICE, certificate_params(domain="b.example"))
-        await world.removal.delete(deleted, revoke=False)
+    async with open_harness(clock=clock) as harness:
+        deleted = (await harness.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate.id
+        await harness.certificates.request(ALICE, certificate_params(domain="b.example"))
+        await harness.removal.delete(deleted, revoke=False)
         if expired:
             clock.at += timedelta(days=400)
-            await world.removal.revocations.run_once()
-        await world.services.access.teams.save_team(owner, team)
+            await harness.removal.revocations.run_once()
+        await harness.services.access.teams.save_team(owner, team)
         with pytest.raises(NameNotAllowed):
-            await world.services.certificates.restoration.restore(deleted, ALICE)
-        await world.reconciler.resync()
-        assert domains_of(world) == ["b.example"]
-        await world.services.access.teams.save_team(owner, Team())
-        await world.services.certificates.restoration.restore(deleted, ALICE)
-        assert domains_of(world) == ["a.example", "b.example"]
+            await harness.services.certificates.restoration.restore(deleted, ALICE)
+        await harness.reconciler.resync()
+        assert domains_of(harness) == ["b.example"]
+        await harness.services.access.teams.save_team(owner, Team())
+        await harness.services.certificates.restoration.restore(deleted, ALICE)
+        assert domains_of(harness) == ["a.example", "b.example"]
 
 
 async def test_quota_counts_orders_in_progress():
@@ -204,18 +208,18 @@ async def test_quota_counts_orders_in_progress():
 
     async def request(domain):
         try:
-            await world.certificates.request(ALICE, certificate_params(domain=domain))
+            await harness.certificates.request(ALICE, certificate_params(domain=domain))
         except NameNotAllowed as error:
             refusals.append(str(error))
 
-    async with open_world(before=wait_for_ca) as world:
-        await world.services.access.teams.save_team("alice", Team(most_certificates=2))
+    async with open_harness(before=wait_for_ca) as harness:
+        await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
         async with trio.open_nursery() as nursery:
             for number in range(8):
                 nursery.start_soon(request, f"n{number}.example")
             await trio.testing.wait_all_tasks_blocked()
             ca_answers.set()
-        assert len(domains_of(world)) == 2
+        assert len(domains_of(harness)) == 2
         assert len(refusals) == 6
         assert "0 certificates and 2 in progress" in refusals[0]
 
@@ -226,32 +230,32 @@ async def test_failed_order_frees_its_share_of_the_quota():
             raise failures.pop()
 
     failures = [IssuanceFailed("the CA refuses")]
-    async with open_world(before=refuse_once) as world:
-        await world.services.access.teams.save_team("alice", Team(most_certificates=1))
+    async with open_harness(before=refuse_once) as harness:
+        await harness.services.access.teams.save_team("alice", Team(most_certificates=1))
         with pytest.raises(IssuanceFailed):
-            await world.certificates.request(ALICE, certificate_params(domain="a.example"))
-        await world.certificates.request(ALICE, certificate_params(domain="b.example"))
+            await harness.certificates.request(ALICE, certificate_params(domain="a.example"))
+        await harness.certificates.request(ALICE, certificate_params(domain="b.example"))
 
 
 async def test_concurrent_transfers_and_restores_keep_to_the_quota():
     async def restore(certificate_id):
         with suppress(NameNotAllowed):
-            await world.services.certificates.restoration.restore(certificate_id, BOB)
+            await harness.services.certificates.restoration.restore(certificate_id, BOB)
 
-    async with open_world() as world:
+    async with open_harness() as harness:
         for number in range(6):
-            await world.certificates.request(BOB, certificate_params(domain=f"n{number}.example"))
-        await world.services.access.teams.save_team("alice", Team(most_certificates=2))
-        await world.services.metadata_changes.transfer_certificates(
+            await harness.certificates.request(BOB, certificate_params(domain=f"n{number}.example"))
+        await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
+        await harness.services.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
-        assert len(domains_of(world)) == 2
+        assert len(domains_of(harness)) == 2
 
-        deleted = [certificate.id for certificate in world.state.certificates.records_of_owner("bob")]
+        deleted = [certificate.id for certificate in harness.state.certificates.records_of_owner("bob")]
         for certificate_id in deleted:
-            await world.removal.delete(certificate_id, revoke=False)
-        await world.services.access.teams.save_team("bob", Team(most_certificates=2))
+            await harness.removal.delete(certificate_id, revoke=False)
+        await harness.services.access.teams.save_team("bob", Team(most_certificates=2))
         async with trio.open_nursery() as nursery:
             for certificate_id in deleted:
                 nursery.start_soon(restore, certificate_id)
-        assert len(domains_of(world, "bob")) == 2
+        assert len(domains_of(harness, "bob")) == 2

@@ -4,13 +4,13 @@ import pytest
 
 from acme_manager.services.access.offboarded_users import OFFBOARDINGS
 from acme_manager.services.collections.offline import OfflineCollection
-from tests.unit.services.harness import MovableClock, open_world
+from tests.unit.services.harness import MovableClock, open_harness
 
 
 @pytest.mark.parametrize("is_readmitted", [False, True])
 async def test_decision_after_a_restore_outranks_the_decisions_that_the_backup_lacks(is_readmitted: bool) -> None:
     clock = MovableClock()
-    async with open_world(clock=clock) as lost:
+    async with open_harness(clock=clock) as lost:
         users = lost.services.access.offboarding.users
         await users.offboard("ann", "admin")
         await users.readmit("ann", "admin")
@@ -18,7 +18,7 @@ async def test_decision_after_a_restore_outranks_the_decisions_that_the_backup_l
             await users.offboard("ann", "admin")
         surviving_copy = await lost.base.collections.open(OFFBOARDINGS).stored.read_all()
     clock.at += timedelta(hours=1)
-    async with open_world(clock=clock) as restored:
+    async with open_harness(clock=clock) as restored:
         users = restored.services.access.offboarding.users
         await users.offboard("ann", "admin")
         if is_readmitted:

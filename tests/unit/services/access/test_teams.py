@@ -17,7 +17,7 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, FixedClock, MovableClock, certificate_params, open_harness, token_params
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, orders_a_week=3)
@@ -38,56 +38,56 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
     ],
 )
 async def test_team_limits_restrict_requests(params: dict[str, Any], message: str) -> None:
-    async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.access.teams.save_team("alice", SHOP)
+    async with open_harness(fallback={"other": MemoryCa()}) as harness:
+        await harness.services.access.teams.save_team("alice", SHOP)
         with pytest.raises(NameNotAllowed, match=message.replace("*", r"\*")):
-            await world.certificates.request(ALICE, certificate_params(**params))
-        await world.certificates.request(BOB, certificate_params(**params))
+            await harness.certificates.request(ALICE, certificate_params(**params))
+        await harness.certificates.request(BOB, certificate_params(**params))
 
 
 async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> None:
     clock = MovableClock()
-    async with open_world(clock=clock) as world:
-        await world.services.access.teams.save_team("alice", SHOP)
+    async with open_harness(clock=clock) as harness:
+        await harness.services.access.teams.save_team("alice", SHOP)
         for name in ("a", "b"):
-            await world.certificates.request(ALICE, certificate_params(domain=f"{name}.shop.example"))
+            await harness.certificates.request(ALICE, certificate_params(domain=f"{name}.shop.example"))
         with pytest.raises(NameNotAllowed, match="has 2 certificates, and its certificate quota is"):
-            await world.certificates.request(ALICE, certificate_params(domain="c.shop.example"))
-        await world.certificates.update(ALICE, certificate_params(domain="a.shop.example", san="c.shop.example"))
-        assert world.rate_limits.count_orders_this_week("alice") == 3
+            await harness.certificates.request(ALICE, certificate_params(domain="c.shop.example"))
+        await harness.certificates.update(ALICE, certificate_params(domain="a.shop.example", san="c.shop.example"))
+        assert harness.rate_limits.count_orders_this_week("alice") == 3
         with pytest.raises(RateLimited):
-            await world.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
-        await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.shop.example"))
-        (certificate, _) = world.state.certificates.records_of_owner("alice")
-        await world.certificates.renew(certificate.id, "due")
+            await harness.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
+        await harness.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.shop.example"))
+        (certificate, _) = harness.state.certificates.records_of_owner("alice")
+        await harness.certificates.renew(certificate.id, "due")
         clock.at += timedelta(days=8)
-        await world.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
+        await harness.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
 
 
 async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(domain="old.example"))
-        await world.services.access.teams.save_team("alice", SHOP)
-        await world.certificates.update(ALICE, certificate_params(domain="old.example", san="new.shop.example"))
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(domain="old.example"))
+        await harness.services.access.teams.save_team("alice", SHOP)
+        await harness.certificates.update(ALICE, certificate_params(domain="old.example", san="new.shop.example"))
         with pytest.raises(NameNotAllowed):
-            await world.certificates.update(
+            await harness.certificates.update(
                 ALICE, certificate_params(domain="old.example", san="new.shop.example,new.example")
             )
 
 
 async def test_bulk_operations_respect_team_limits() -> None:
-    async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.access.teams.save_team("alice", SHOP)
-        await world.certificates.request(ALICE, certificate_params(domain="a.shop.example"))
-        await world.certificates.request(BOB, certificate_params(domain="b.example"))
+    async with open_harness(fallback={"other": MemoryCa()}) as harness:
+        await harness.services.access.teams.save_team("alice", SHOP)
+        await harness.certificates.request(ALICE, certificate_params(domain="a.shop.example"))
+        await harness.certificates.request(BOB, certificate_params(domain="b.example"))
         with pytest.raises(InvalidRequest, match="alice may not use 'other'"):
-            await world.operations.preview_operation(BulkOperationKind.MOVE, OperationParams(all=True, to="other"))
+            await harness.operations.preview_operation(BulkOperationKind.MOVE, OperationParams(all=True, to="other"))
         assert (
-            await world.operations.preview_operation(
+            await harness.operations.preview_operation(
                 BulkOperationKind.MOVE, OperationParams(owners=("bob",), to="other")
             )
         ).total
-        moved = await world.services.metadata_changes.transfer_certificates(
+        moved = await harness.services.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
         assert "may not request b.example" in moved.error_summary
@@ -97,38 +97,38 @@ async def test_token_chains_cannot_widen_team_limits() -> None:
     chance = random.Random(7)
     names = ("a.shop.example", "shop.example", "blog.example", "*.shop.example", "x.y.shop.example")
     patterns = (*names, "*", "*.example", "?.shop.example")
-    async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.access.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
-        token, _ = await world.tokens.create_token(token_params(username="alice", scope=COMBINABLE_SCOPES))
+    async with open_harness(fallback={"other": MemoryCa()}) as harness:
+        await harness.services.access.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
+        token, _ = await harness.tokens.create_token(token_params(username="alice", scope=COMBINABLE_SCOPES))
         for _ in range(60):
             domains = tuple(chance.sample(patterns, chance.randrange(3)))
             change = token_params(id=token.id, username="alice", scope=COMBINABLE_SCOPES, domains=domains)
-            make = world.tokens.replace_token if chance.random() < 0.5 else world.tokens.create_token
+            make = harness.tokens.replace_token if chance.random() < 0.5 else harness.tokens.create_token
             token, _ = await make(change)
             name, issuer = chance.choice(names), chance.choice(("test", "other"))
             with suppress(NameNotAllowed, CertificateExists):
-                await world.certificates.request(
+                await harness.certificates.request(
                     token, certificate_params(domain=name, issuer=issuer, dns_challenge="dns")
                 )
-        got = world.state.certificates.records_of_owner("alice")
+        got = harness.state.certificates.records_of_owner("alice")
         assert {certificate.issuer for certificate in got} == {"test"}
         assert {certificate.domain for certificate in got} == {"a.shop.example", "*.shop.example", "x.y.shop.example"}
 
 
 async def test_teams_survive_a_full_cluster_restart() -> None:
     storage = MemoryStorage(FixedClock())
-    async with open_world(storage) as world:
-        await world.services.access.teams.save_team("alice", SHOP)
-        await world.services.access.teams.save_team("gone", SHOP)
-        await world.services.access.teams.remove_team("gone")
-    async with open_world(storage) as world:
-        assert world.services.access.teams.list_teams() == {"alice": SHOP}
+    async with open_harness(storage) as harness:
+        await harness.services.access.teams.save_team("alice", SHOP)
+        await harness.services.access.teams.save_team("gone", SHOP)
+        await harness.services.access.teams.remove_team("gone")
+    async with open_harness(storage) as harness:
+        assert harness.services.access.teams.list_teams() == {"alice": SHOP}
 
 
 async def test_settings_that_can_never_apply_are_refused() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest) as caught:
-            await world.services.access.teams.save_team(
+            await harness.services.access.teams.save_team(
                 "alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1)
             )
         assert {error.where for error in caught.value.validation_errors} == {"names", "issuers", "orders_a_week"}

@@ -17,7 +17,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_harness
 
 ID = CertificateId("alice", "test", "example.com")
 NS = DnsServer("192.0.2.1", 53, "ns1.example.com")
@@ -31,9 +31,9 @@ def attempts(
 
 
 async def test_attempt_records_steps_and_outcome() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        (noted,) = world.certificates.get_attempts(ID)
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        (noted,) = harness.certificates.get_attempts(ID)
     assert noted["outcome"] == "issued"
     assert noted["reason"] == "requested"
     assert noted["issuer"] == "test"

@@ -17,7 +17,7 @@ from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, RE
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, MovableClock, certificate_params, open_harness
 
 ID = CertificateId("alice", "test", "example.com")
 LABELS = ("test", "alice", "example.com", "")
@@ -47,14 +47,14 @@ async def _node(shared: SingleNode, clock: MovableClock | None = None) -> AsyncI
 
 
 async def test_events_are_counted_over_the_certificate_lifecycle() -> None:
-    async with open_world() as world, run_in_background(world.counters.flush_forever):
+    async with open_harness() as harness, run_in_background(harness.counters.flush_forever):
         await trio.testing.wait_all_tasks_blocked()
-        await world.certificates.request(ALICE, certificate_params())
-        await world.removal.delete(ID, revoke=True)
-        await world.certificates.request(ALICE, certificate_params(name="n"))
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.removal.delete(ID, revoke=True)
+        await harness.certificates.request(ALICE, certificate_params(name="n"))
         await trio.testing.wait_all_tasks_blocked()
-        assert values(world.counters)[CREATED, LABELS] == 1
-    assert values(world.counters) == {
+        assert values(harness.counters)[CREATED, LABELS] == 1
+    assert values(harness.counters) == {
         (CREATED, LABELS): 1,
         (REVOKED, LABELS): 1,
         (CREATED, ("test", "alice", "example.com", "n")): 1,

@@ -13,7 +13,7 @@ from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.harness import open_world
+from tests.unit.services.harness import open_harness
 
 
 class Busy(SingleNode):
@@ -24,8 +24,8 @@ class Busy(SingleNode):
 
 
 async def test_status_reports_last_minute_rates_and_configuration(autojump_clock: MockClock) -> None:
-    async with open_world() as world:
-        settings = Settings(attrs.evolve(world.base.context.settings.config, digest="c" * 64))
+    async with open_harness() as harness:
+        settings = Settings(attrs.evolve(harness.base.context.settings.config, digest="c" * 64))
     watch = NodeStatusExchange(ring := Busy("node-1"), settings)
     assert watch.traffic_rates() == {}
     async with run_in_background(partial(watch.sample_and_publish_forever)):

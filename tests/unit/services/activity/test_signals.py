@@ -18,7 +18,7 @@ from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.services.catalogue.harness import certificate
 from tests.unit.services.harness import ALICE, FixedClock
 
@@ -100,7 +100,7 @@ async def test_waiter_wakes_on_a_relevant_change_or_at_timeout(
 
 
 async def test_an_orderly_stop_ends_every_wait() -> None:
-    with open_bench() as bench, trio.fail_after(PATIENCE):
+    with open_bench() as bench, trio.fail_after(WAIT_TIMEOUT_SECONDS):
         stopping = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(bench.signals.close_when, stopping)

@@ -57,12 +57,12 @@ def publish(
         expires=format_go_time(NOW + days_left * DAY),
         **fields,
     )
-    api.world.state.publish_certificate(certificate)
+    api.harness.state.publish_certificate(certificate)
     if cause:
         failure = RenewalState(
             leaf=serial, noted_at=NOW, retry_at=NOW + DAY, failures=3, error=error, cause=cause, runbook_key=runbook_key
         )
-        api.world.state.publish_renewal_state(certificate.key, failure)
+        api.harness.state.publish_renewal_state(certificate.key, failure)
 
 
 def report(api: Api, host: str, probe: ServedCertificateProbe, *undone: str, fingerprint: str = "a1") -> None:
@@ -107,13 +107,13 @@ async def test_dns_credentials_explain_only_failed_writes_in_the_failed_zone() -
 
 async def test_issuer_explains_neither_a_revocation_nor_another_failure() -> None:
     async with open_api(clock=MovableClock()) as api:
-        api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        api.harness.issuer_health.record_check("test", IssuerUnavailable("no response"))
         publish(api, "a.test", "ca_unavailable")
         publish(api, "caa.test", "caa")
         publish(api, "revoked.test", "ca_unavailable", revoked_at=to_unix_milliseconds(NOW))
         assert await list_subjects(api) == [["caa.test"], ["revoked.test"], ["test", "a.test"]]
         api.services.clock.at += timedelta(minutes=1)
-        api.world.issuer_health.record_check("test", None)
+        api.harness.issuer_health.record_check("test", None)
         assert await list_awaiting_retry(api) == {"a.test"}
 
 
@@ -132,7 +132,7 @@ async def test_health_check_wakes_interrupted_workers_when_storage_is_back() -> 
         wakeup = WakeupEvent()
         api.services.activity.worker_runs.mark_as_interrupted("hourly", wakeup)
         api.services.health.checker.latest = {"storage": "sealed"}
-        async with run_in_background(*api.world.base.tasks.on_every_node.loops):
+        async with run_in_background(*api.harness.base.tasks.on_every_node.loops):
             with trio.fail_after(60):
                 await wakeup.wait()
         assert not api.services.health.checker.latest["storage"]
@@ -140,7 +140,7 @@ async def test_health_check_wakes_interrupted_workers_when_storage_is_back() -> 
 
 async def test_paused_account_explains_only_rate_limit_errors() -> None:
     async with open_api() as api:
-        pause_new_orders(api.world.budgets, "test", 60)
+        pause_new_orders(api.harness.budgets, "test", 60)
         publish(api, "a.test", "rate_limit")
         publish(api, "caa.test", "caa")
         assert await list_subjects(api) == [["caa.test"], ["test", "a.test"]]
@@ -265,7 +265,7 @@ async def test_deleted_dns_credentials_give_one_alert(challenges: tuple[str, ...
             params = certificate_params(
                 issuer=f"ca{number}", domain=f"www{number}.example.com", dns_challenge=challenge
             )
-            await api.world.certificates.request(ALICE, params)
+            await api.harness.certificates.request(ALICE, params)
         await send(api, "DELETE /dns/credentials/corp?force=true", 204)
         for owner in (None, "alice"):
             (subjects,) = await list_subjects(api, owner)
@@ -278,7 +278,7 @@ async def test_corrected_dns_credentials_retry_the_replacement_of_an_exposed_key
 
     monkeypatch.setattr("acme_manager.actions.dns_credentials.write_test_record", pass_test)
     async with open_api() as api:
-        monkeypatch.setattr(type(api.world.state), "is_key_disclosed", lambda *_: True)
+        monkeypatch.setattr(type(api.harness.state), "is_key_disclosed", lambda *_: True)
         await send(api, "PUT /dns/credentials/corp", 201, DNS)
         credentials = api.services.settings.config.dns_credentials["corp"]
         publish(api, "a.example.com", "credentials", dns_challenge="corp")
@@ -290,7 +290,7 @@ async def test_corrected_dns_credentials_retry_the_replacement_of_an_exposed_key
         assert not await list_awaiting_retry(api)
         publish(api, "caa.example.com", "caa", dns_challenge="corp")
         await send(api, "POST /dns/credentials/corp/test", 200)
-        waiting = [key for key, renewal in api.world.state.renewals.items() if renewal.retry_at]
+        waiting = [key for key, renewal in api.harness.state.renewals.items() if renewal.retry_at]
         assert waiting == ["alice/test/caa.example.com"]
 
 

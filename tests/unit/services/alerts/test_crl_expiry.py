@@ -46,7 +46,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     report(api, crl())
     assert "until" not in await forecast(api)
     clock.at += 2 * DAY
-    api.world.issuer_health.record_check("test", None)
+    api.harness.issuer_health.record_check("test", None)
     predicted = await forecast(api)
     assert (predicted["until"], predicted["host"], predicted["crl_issuer"]) == (14, "gate", "test")
     assert "certificate" not in predicted
@@ -94,7 +94,7 @@ async def test_forecast_counts_a_failed_update_an_unavailable_issuer_and_an_offl
     assert (await forecast(api))["until"] == 14
     report(api, crl(), crl(1000 * DAY, since=NOW - 970 * DAY))
     assert (await forecast(api))["until"] == 30
-    api.world.issuer_health.record_check("test", IssuerUnavailable("sealed"))
+    api.harness.issuer_health.record_check("test", IssuerUnavailable("sealed"))
     assert (await forecast(api))["until"] == 14
 
 

@@ -94,10 +94,10 @@ class Fleet:
             expires=format_go_time(site.expires),
             revoked_at=to_unix_milliseconds(site.starts) if site.is_revoked else 0,
         )
-        self.api.world.state.publish_certificate(record)
+        self.api.harness.state.publish_certificate(record)
         if site.is_failing:
             failure = RenewalState(leaf=site.serial, failures=3, error="no such zone", cause="dns")
-            self.api.world.state.publish_renewal_state(record.key, failure)
+            self.api.harness.state.publish_renewal_state(record.key, failure)
 
     def report(self) -> None:
         for site in self.sites:
@@ -118,7 +118,7 @@ class Fleet:
 
     def set_ca_down(self, is_down: bool) -> None:
         self.is_ca_down = is_down
-        self.api.world.issuer_health.record_check("test", IssuerUnavailable("no response") if is_down else None)
+        self.api.harness.issuer_health.record_check("test", IssuerUnavailable("no response") if is_down else None)
 
     async def discover(self, remaining: timedelta) -> None:
         self.partner_expires = self.clock.at + remaining
@@ -441,7 +441,7 @@ async def test_disconnected_host_and_due_manual_renewal_are_risks() -> None:
         host = reports.all_reports()["alice/host.a.example"]
         reports.publish_report(replace(host, disconnected_at=to_unix_milliseconds(fleet.clock.at)))
         for domain, age in (("due.example", 80), ("new.example", 1)):
-            fleet.api.world.state.publish_certificate(issued(domain, age, issuer="imported", imported=True))
+            fleet.api.harness.state.publish_certificate(issued(domain, age, issuer="imported", imported=True))
         rows = await fleet.read("/api/v1/health?level=at_risk")
         codes = {row["title"]: [reason["code"] for reason in row["health"]["reasons"]] for row in rows}
         assert codes == {"a.example": ["host_not_updated"], "due.example": ["manual_renewal"]}
@@ -449,7 +449,7 @@ async def test_disconnected_host_and_due_manual_renewal_are_risks() -> None:
 
 async def test_deleted_certificate_on_a_host_counts_as_a_problem_of_the_host() -> None:
     async with open_fleet() as fleet:
-        fleet.api.world.state.unpublish_certificate("alice/test/a.example")
+        fleet.api.harness.state.unpublish_certificate("alice/test/a.example")
         (problem,) = await fleet.read("/api/v1/health")
         assert (problem["kind"], problem["title"]) == ("host", "host.a.example")
         assert problem["health"]["outage_at"] == format_rfc3339(fleet.sites[0].expires)

@@ -56,15 +56,15 @@ async def test_leader_uses_its_own_problem_and_publishes_the_released_form(local
         (problem,) = (await site.api.services.alerts.collector.list_all_problems()).problems
         title = "DNS provider route53 can't be used"
         assert problem == replace(local_problems[0], title=f"{title} (alone)")
-        (published,) = msgspec.json.decode(site.api.world.cluster.get("member/alone/troubles"))
+        (published,) = msgspec.json.decode(site.api.harness.cluster.get("member/alone/troubles"))
         assert (published["key"], published["tone"], published["title"]) == ("dns route53", "warn", title)
 
 
 async def test_failed_check_on_another_node_resolves_none_of_its_alerts(local_problems):
     async with scene(after=0) as now:
-        ring = now.world.cluster
+        ring = now.harness.cluster
         ring.others = ["b"]
-        node = make_dispatcher(now.world)
+        node = make_dispatcher(now.harness)
         for problem in (PROBLEM, replace(PROBLEM, code="mistyped")):
             local_problems.append(problem)
             await node.alerts.exchange_node_problems()

@@ -123,7 +123,7 @@ async def test_faulty_rule_is_reported_and_neither_hides_nor_resolves_alerts(mon
 
 async def test_owner_is_notified_with_the_cause_that_the_page_shows(monkeypatch):
     async with open_site(monkeypatch) as site:
-        site.api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        site.api.harness.issuer_health.record_check("test", IssuerUnavailable("no response"))
         publish_certificate(site, "alice", "a.test", -1, "ca_unavailable")
         (alert,) = await site.call("GET", "alerts", "alice")
         assert await list_notifications(site) == [(ADMINISTRATORS, "problem"), ("alice", "problem")]

@@ -7,21 +7,21 @@ import pytest
 
 from acme_manager.domain.audit.subjects import build_requested_subject
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
-from tests.unit.services.harness import ALICE, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, Harness, certificate_params, open_harness, token_params
 
 
-def _get_owner(world: World, action: str, target: str) -> str:
-    return world.audit.build_entry(action=action, subject=build_requested_subject(action, target)).owner
+def _get_owner(harness: Harness, action: str, target: str) -> str:
+    return harness.audit.build_entry(action=action, subject=build_requested_subject(action, target)).owner
 
 
 async def test_existing_objects_resolve_to_their_owner() -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
-        token, _ = await world.tokens.create_token(token_params(username="bob"))
-        assert _get_owner(world, "key.removed", stored.certificate.key) == "alice"
-        assert _get_owner(world, "token.revoke", token.id) == "bob"
-        assert _get_owner(world, "team.change", "bob") == "bob"
-        assert _get_owner(world, "team.answer", "bob/pay.example") == "bob"
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        token, _ = await harness.tokens.create_token(token_params(username="bob"))
+        assert _get_owner(harness, "key.removed", stored.certificate.key) == "alice"
+        assert _get_owner(harness, "token.revoke", token.id) == "bob"
+        assert _get_owner(harness, "team.change", "bob") == "bob"
+        assert _get_owner(harness, "team.answer", "bob/pay.example") == "bob"
 
 
 @pytest.mark.parametrize(
@@ -36,13 +36,13 @@ async def test_existing_objects_resolve_to_their_owner() -> None:
     ],
 )
 async def test_global_objects_have_no_owner(action: str, object: str) -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        assert _get_owner(world, action, object) == ""
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        assert _get_owner(harness, action, object) == ""
 
 
 async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         operation = BulkOperation(
             id="1",
             kind=BulkOperationKind.RENEW,
@@ -56,11 +56,11 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
             (CertificateSelector(owners=("alice", "bob")), ""),
             (CertificateSelector(all=True), ""),
         ):
-            world.state.operations.publish("1", attrs.evolve(operation, selector=selector))
-            assert _get_owner(world, "operation.pause", "1") == owner
+            harness.state.operations.publish("1", attrs.evolve(operation, selector=selector))
+            assert _get_owner(harness, "operation.pause", "1") == owner
 
 
 async def test_a_writer_cannot_choose_the_object() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(TypeError, match="takes a subject"):
-            world.audit.record_action(action="token.revoke", subject=None, object="1")
+            harness.audit.record_action(action="token.revoke", subject=None, object="1")

@@ -25,7 +25,7 @@ from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.services.backup.helpers import START, STORAGE_PREFIXES, create_backup_bytes, read, restore
 
 THERE = {"certificate_prefix": "acme/certs", "token_prefix": "acme/t"}
@@ -276,7 +276,7 @@ async def test_backup_needs_no_write_permission(storage: MemoryStorage) -> None:
 
     for name in ("put", "delete", "destroy_versions", "purge"):
         setattr(storage, name, refuse)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         assert await create_backup_bytes(storage)
 
 

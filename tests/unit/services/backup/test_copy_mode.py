@@ -40,8 +40,8 @@ async def test_every_route_but_logins_and_downloads_refuses_changes():
 @pytest.mark.parametrize("is_copy", [True, False])
 async def test_copy_runs_no_worker_that_reaches_production(is_copy, autojump_clock):
     async with open_api(common=CommonConfig(test_copy=is_copy)) as api:
-        tasks = api.world.base.tasks
-        register_leader_term(api.world.base, api.world.leader, lambda _term: None)
+        tasks = api.harness.base.tasks
+        register_leader_term(api.harness.base, api.harness.leader, lambda _term: None)
         async with run_in_background(*tasks.term_tasks[-1].background_loops, *tasks.on_every_node.loops):
             await trio.sleep(1)
             workers = {run.worker for run in tasks.runs.latest_runs()}
@@ -69,12 +69,12 @@ async def test_restore_marks_the_copy_and_never_replaces_production():
 
 
 def test_node_without_the_setting_never_leads_a_copy():
-    async def scenario(world):
-        await world.start(1)
-        node = await world.agreed()
+    async def scenario(harness):
+        await harness.start(1)
+        node = await harness.agreed()
         await trio.sleep(10)
-        world.fences.identity = replace(world.fences.identity, test_copy=True)
-        node = await restart(world, node, world.fences)
+        harness.fences.identity = replace(harness.fences.identity, test_copy=True)
+        node = await restart(harness, node, harness.fences)
         await until(lambda: "set common.test_copy" in str(node.ring.storage.error), 60)
         await trio.sleep(120)
         assert not node.ring.is_leader()

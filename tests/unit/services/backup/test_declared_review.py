@@ -120,7 +120,7 @@ async def test_review_names_changed_tokens_and_certificates(way):
         if way == "running nodes":
             await buyer.api.services.resync()  # removes the buyer's token, which was never stored
             storage.restore(snapshot)
-            buyer.api.world.cluster.storage.rolled_back = True
+            buyer.api.harness.cluster.storage.rolled_back = True
             entries = await read_review(buyer)
     if way != "running nodes":
         target = storage if way == "replace" else create_storage("", "")

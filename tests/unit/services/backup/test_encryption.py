@@ -24,7 +24,7 @@ from acme_manager.services.backup.encryption import (
     parse_private_keys,
     parse_recipient_key,
 )
-from tests.support.program import PATIENCE
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PROTECTED = (Path(__file__).parents[3] / "data" / "backup-key.age").read_bytes()
 TEXT = pyrage.passphrase.decrypt(PROTECTED, "pass word")
@@ -99,7 +99,7 @@ async def test_encryption_can_be_cancelled() -> None:
         scope.cancel()
         await trio.sleep_forever()
 
-    with trio.fail_after(PATIENCE), trio.CancelScope() as scope:
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS), trio.CancelScope() as scope:
         await encrypt_and_verify(io.BytesIO(), [parse_recipient_key(str(KEY.to_public()))], never)
     assert scope.cancelled_caught
 

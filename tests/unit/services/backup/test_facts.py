@@ -40,10 +40,10 @@ async def test_paused_key_replacement_still_alerts_the_owner_and_the_administrat
 
 async def test_review_of_a_snapshot_names_lost_certificates(monkeypatch):
     async with open_buyer() as buyer:
-        world = buyer.api.world
+        harness = buyer.api.harness
         await buyer.buy()
-        await world.storage.purge("certificates/alice/shop")
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        await harness.storage.purge("certificates/alice/shop")
+        monkeypatch.setattr(harness.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         await buyer.api.services.resync()
         group = (await buyer.admin.send("GET", "restore-review"))["entries"][0]
         assert (group["kind"], group["change"], group["names"]) == ("Certificates", "lost", ["alice/shop"])
@@ -68,7 +68,7 @@ async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_r
         if is_row_cached:
             await buyer.send("GET", "certificates")
         until = services.clock.now().replace(year=2100)
-        RevokedSerials(buyer.api.world.base).record_serial(issued["serial"], "test", until)
+        RevokedSerials(buyer.api.harness.base).record_serial(issued["serial"], "test", until)
         [certificate] = await buyer.send("GET", "certificates")
         assert (certificate["status"], certificate["health"]["level"]) == ("revoked", "outage")
 
@@ -98,7 +98,7 @@ async def test_replacing_restore_holds_a_revoked_certificate_before_any_node_sta
     async with open_buyer(storage=storage) as buyer:
         await buyer.send("POST", "certificate", 201, issuer="test", domain="valid.example.com", name="valid")
         await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com", name="shop")
-        revoked = buyer.api.world.state.certificates.get("alice/shop")
+        revoked = buyer.api.harness.state.certificates.get("alice/shop")
     backup = await create_backup_bytes(storage)
     storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", f"{int(revoked.serial, 16):x}"), {"pem": ""})
     await restore(backup, storage, replacing=True)
@@ -156,11 +156,11 @@ async def test_restores_name_the_unreadable_facts_that_they_erase(monkeypatch, c
 @pytest.mark.parametrize("is_hold_early", [False, True])
 async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(monkeypatch, is_hold_early):
     async with open_buyer() as buyer:
-        world = buyer.api.world
-        clock = world.base.clock
+        harness = buyer.api.harness
+        clock = harness.base.clock
         services = buyer.api.services
         await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com", name="shop")
-        revoked_serial = int(world.state.certificates.get("alice/shop").serial, 16)
+        revoked_serial = int(harness.state.certificates.get("alice/shop").serial, 16)
         handler = services.private_cas._recovered_revocations
         hold = partial(handler.hold_restored_certificates, [revoked_serial], are_all_after_backup=True)
         reviews = services.access.restore_reviews
@@ -178,7 +178,7 @@ async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(
         clock.at += timedelta(hours=1)
         monkeypatch.setattr(TokenReconciler, "reconcile_all_tokens", AsyncMock())  # the test token is not in storage
         monkeypatch.setattr(reviews, "record_rollback", renew_before_the_review)
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        monkeypatch.setattr(harness.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         async with trio.open_nursery() as nursery:
             await services.resync()
         if not is_hold_early:

@@ -43,7 +43,7 @@ async def restrict_entries(buyer):
     await buyer.api.services.receivers.delete_receiver("chat")
     await buyer.send("POST", "certificate/replace-key", 202, name="shop")
     await buyer.api.services.certificates.leaked_keys.run_once()
-    await buyer.api.world.base.collections.flush()
+    await buyer.api.harness.base.collections.flush()
 
 
 async def has_leaked_key(storage):
@@ -64,7 +64,7 @@ async def test_review_names_the_entries_of_a_restored_backup(replacing):
 
     async with open_buyer(storage=target) as buyer:
         await buyer.api.services.resync()
-        await buyer.api.world.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
+        await buyer.api.harness.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
         review = await buyer.admin.send("GET", "restore-review")
         page = await (await administrator(buyer.api)).get("restore-review")
     assert "zone" in page.id("restored-entries").text
@@ -95,7 +95,7 @@ async def test_review_names_imports_that_a_restore_has_undone():
     await restore(backup, storage, replacing=True)
     async with open_buyer(storage=storage) as buyer:
         await buyer.api.services.resync()
-        await buyer.api.world.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
+        await buyer.api.harness.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
         (group,) = (await buyer.admin.send("GET", "restore-review"))["entries"]
     assert (group["kind"], group["change"], group["names"]) == ("Certificates", "reverted", ["alice/shop"])
 
@@ -114,7 +114,7 @@ async def test_second_restore_lists_what_either_restore_has_changed(had_newer_da
     await restore(newer_backup, target, replacing=True)
     async with open_buyer(storage=target) as buyer:
         await buyer.api.services.resync()
-        await buyer.api.world.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
+        await buyer.api.harness.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
         groups = (await buyer.admin.send("GET", "restore-review"))["entries"]
     issuers = {group["change"]: group["names"] for group in groups if group["kind"] == "Stored issuers"}
     if had_newer_data:
@@ -145,18 +145,18 @@ async def test_restore_keeps_only_the_failures_of_dns_credentials():
 
 async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monkeypatch):
     async with open_buyer() as buyer:
-        world = buyer.api.world
+        harness = buyer.api.harness
         await add_entries(buyer)
-        backup = await create_backup_bytes(world.storage)
+        backup = await create_backup_bytes(harness.storage)
         await restrict_entries(buyer)
         kept_kinds = [kept for kept in list_declarations() if kept.kind in {keys.ISSUER_SETTINGS, keys.RECEIVER}]
-        current = await read_inventory(world.storage, "certificates", kept_kinds)
-        await write_old_entries(world.storage, {})
-        await restore(backup, world.storage, replacing=True)
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        current = await read_inventory(harness.storage, "certificates", kept_kinds)
+        await write_old_entries(harness.storage, {})
+        await restore(backup, harness.storage, replacing=True)
+        monkeypatch.setattr(harness.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         await buyer.api.services.resync()
-        assert await read_inventory(world.storage, "certificates", kept_kinds) == current
-        assert await has_leaked_key(world.storage)
+        assert await read_inventory(harness.storage, "certificates", kept_kinds) == current
+        assert await has_leaked_key(harness.storage)
 
 
 async def test_damaged_record_does_not_stop_a_restore():

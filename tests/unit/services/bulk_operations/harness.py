@@ -27,7 +27,7 @@ class Operating:
 
     @property
     def certificates(self) -> Sequence[Certificate]:
-        return [certificate for _, certificate in self.renewing.world.state.certificates.items()]
+        return [certificate for _, certificate in self.renewing.harness.state.certificates.items()]
 
     @property
     def revoked(self) -> list[int | None]:
@@ -39,7 +39,7 @@ class Operating:
 
     async def make(self, count: int, **changes: Any) -> list[Certificate]:
         """Issue certificates that predate any operation."""
-        certificates = self.renewing.world.certificates
+        certificates = self.renewing.harness.certificates
         made = [
             (await certificates.request(ALICE, certificate_params(domain=f"{number}.example", **changes))).certificate
             for number in range(count)
@@ -48,23 +48,23 @@ class Operating:
         return made
 
     async def start(self, kind: str = "replace", **params: Any) -> BulkOperation:
-        operations = self.renewing.world.operations
+        operations = self.renewing.harness.operations
         return await operations.start_operation(BulkOperationKind(kind), OperationParams(**params), "a test")
 
     async def get_status(self, id: str = "1") -> tuple[str, BulkOperationProgress]:
-        operation = self.renewing.world.operations.get_operation(id)
-        return operation.state.value, await self.renewing.world.operations.get_progress(operation)
+        operation = self.renewing.harness.operations.get_operation(id)
+        return operation.state.value, await self.renewing.harness.operations.get_progress(operation)
 
 
-def make_runner(world, renewals, registry) -> BulkOperationRunner:
+def make_runner(harness, renewals, registry) -> BulkOperationRunner:
     return BulkOperationRunner(
-        deps=world.base,
-        lifecycle=world.services.certificates,
-        operations=world.operations,
-        open_orders=world.issuing.open_orders,
+        deps=harness.base,
+        lifecycle=harness.services.certificates,
+        operations=harness.operations,
+        open_orders=harness.issuing.open_orders,
         renewals=renewals,
-        revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services.certificates),
-        reports=world.services.activity.reports,
+        revocation_queue=BulkRevocationQueue(deps=harness.base, lifecycle=harness.services.certificates),
+        reports=harness.services.activity.reports,
         progress_gauge=BulkOperationRunner.register_progress_gauge(registry),
     )
 
@@ -76,15 +76,15 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
     With `hosts_known`, the leader has read what hosts had reported.
     """
     async with open_renewing(**options) as renewing:
-        world = renewing.world
+        harness = renewing.harness
         if hosts_known:
-            with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
+            with harness.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
                 pass
-        runner = make_runner(world, renewing.renewals, renewing.registry)
+        runner = make_runner(harness, renewing.renewals, renewing.registry)
         leading = WorkerGroup(renewing.metrics, leader_only=True)
         work = leading.make_periodic_loop(60.0, "operations", runner.check_open_operations, runner.wakeup)
         carry_out = wrap_loop_in_context(runner.run_during_leader_term, work)
-        revoke_later = world.issuing.open_orders.revocations.unrevoked.run_once
+        revoke_later = harness.issuing.open_orders.revocations.unrevoked.run_once
         later = leading.make_periodic_loop(60.0, "revocations", revoke_later)
         async with run_in_background(*((renewing.run, carry_out, later) if run else ())):
             yield Operating(renewing=renewing)

@@ -82,7 +82,7 @@ async def test_replace_uses_new_keys_ignores_the_calendar_and_revokes_old_certif
 async def test_reading_a_finished_operation_caches_nothing(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         await operating.make(2)
-        operations, running = operating.renewing.world.operations, await operating.start(all=True)
+        operations, running = operating.renewing.harness.operations, await operating.start(all=True)
         await trio.sleep(10)
         assert (await operating.get_status())[0] == "done"
         assert (await operations.get_progress(running)).left == 0
@@ -113,14 +113,14 @@ async def test_only_selected_certificates_are_renewed(autojump_clock: trio.abc.C
 async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         [first] = await operating.make(1)
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         for owner in ("bob", "!carol"):
-            world.state.publish_certificate(replace(first, owner=owner))
+            harness.state.publish_certificate(replace(first, owner=owner))
 
         async def owners(*named: str) -> set[str]:
             return {
                 certificate.owner
-                for certificate in await world.operations.list_selected_certificates(OperationParams(owners=named))
+                for certificate in await harness.operations.list_selected_certificates(OperationParams(owners=named))
             }
 
         assert await owners("!alice") == {"bob", "!carol"}
@@ -136,7 +136,7 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
 async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         (made,) = await operating.make(1)
-        state, until = operating.renewing.world.state, to_unix_milliseconds(NOW + timedelta(days=50))
+        state, until = operating.renewing.harness.state, to_unix_milliseconds(NOW + timedelta(days=50))
         theirs = replace(made, acme_account="certbot", others=f"a1:1:{until},b2:1:{until}:replaced")
         state.publish_certificate(theirs)
         await operating.start("replace", serials=("0A:1",))
@@ -183,12 +183,12 @@ def test_acme_client_certificate_is_replaced_before_revocation() -> None:
 
 async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         (first,) = await operating.make(1)
-        second = (await world.certificates.renew(first.id, "a test")).certificate
-        third = (await world.certificates.renew(first.id, "a test")).certificate
+        second = (await harness.certificates.renew(first.id, "a test")).certificate
+        third = (await harness.certificates.renew(first.id, "a test")).certificate
         await trio.sleep(60)
-        preview = await world.operations.preview_operation(
+        preview = await harness.operations.preview_operation(
             BulkOperationKind.REVOKE, OperationParams(serials=(first.serial,))
         )
         assert (preview.total, preview.warnings[0][:49]) == (1, "certificates selected by the serial number of an ")
@@ -218,15 +218,15 @@ async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operat
             raise IssuerUnavailable("away")
 
     async with open_operating(before=before) as operating:
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         (first,) = await operating.make(1)
-        await world.certificates.renew(first.id, "a test")
+        await harness.certificates.renew(first.id, "a test")
         await operating.start("revoke", serials=(first.serial,))
         await trio.sleep(HOUR)
         running, progress = await operating.get_status()
         assert (running, progress.left, operating.revoked) == ("running", 1, [])
         (present,) = operating.certificates
-        assert not world.state.get_renewal_state(present).error  # its own renewal has nothing to do with it
+        assert not harness.state.get_renewal_state(present).error  # its own renewal has nothing to do with it
         away = False
         await trio.sleep(DAY)
         assert ((await operating.get_status())[0], len(operating.revoked)) == ("done", 1)
@@ -235,23 +235,23 @@ async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operat
 async def test_unmatched_serial_numbers_are_reported(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         made, other = await operating.make(2)
-        world, until = operating.renewing.world, to_unix_milliseconds(NOW + timedelta(days=50))
-        world.state.publish_certificate(replace(made, others=f"a1:1:{until},b2:1:{to_unix_milliseconds(NOW)}"))
+        harness, until = operating.renewing.harness, to_unix_milliseconds(NOW + timedelta(days=50))
+        harness.state.publish_certificate(replace(made, others=f"a1:1:{until},b2:1:{to_unix_milliseconds(NOW)}"))
         earlier = r"earlier certificate versions, which this operation skips: a1 \(alice/test/0\.example\)\."
         with pytest.raises(InvalidRequest, match=f"this selection: serial numbers of {earlier}"):
             await operating.start("replace", serials=("a1",))
         named = OperationParams(serials=("a1", "b2", "c3", other.serial))
-        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, named)
+        preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, named)
         assert preview.total == 1
         first, second = preview.warnings
         assert re.search(earlier, first)
         assert second == "serial numbers that match no selected certificate: b2, c3"
         # Revoking the current certificate revokes all versions.
         everything = OperationParams(serials=("a1", made.serial))
-        assert len((await world.operations.preview_operation(BulkOperationKind.REVOKE, everything)).warnings) == 1
+        assert len((await harness.operations.preview_operation(BulkOperationKind.REVOKE, everything)).warnings) == 1
         # Revoking an earlier version does not announce the deletion of the current one.
         (only,) = (
-            await world.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(serials=("a1",)))
+            await harness.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(serials=("a1",)))
         ).warnings
         assert "the current versions stay" in only
 
@@ -259,8 +259,8 @@ async def test_unmatched_serial_numbers_are_reported(autojump_clock: trio.abc.Cl
 async def test_serial_number_shared_by_two_cas_requires_an_issuer(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         made, other = await operating.make(2)
-        operations = operating.renewing.world.operations
-        operating.renewing.world.state.publish_certificate(replace(other, serial=made.serial, issued_by="private"))
+        operations = operating.renewing.harness.operations
+        operating.renewing.harness.state.publish_certificate(replace(other, serial=made.serial, issued_by="private"))
         for ask in (operations.preview_operation, partial(operations.start_operation, created_by="")):
             with pytest.raises(InvalidRequest, match=rf"'issuers': .* {made.serial} \(private, test\)"):
                 await ask(BulkOperationKind.REVOKE, OperationParams(serials=(made.serial,)))
@@ -271,7 +271,7 @@ async def test_serial_number_shared_by_two_cas_requires_an_issuer(autojump_clock
 async def test_record_without_an_expiry_is_replaced_too(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         (made,) = await operating.make(1)
-        operating.renewing.world.state.publish_certificate(replace(made, expires="", issued_at=0))
+        operating.renewing.harness.state.publish_certificate(replace(made, expires="", issued_at=0))
         await operating.start("renew", all=True)
         await trio.sleep(10)
         assert (await operating.get_status())[0] == "done"
@@ -283,7 +283,7 @@ async def test_pause_resume_and_abort_apply_immediately_to_unstarted_items(autoj
         await trio.sleep(1 if step == "order" else 0)
 
     async with open_operating(ca=MemoryCa(before)) as operating:
-        operations = operating.renewing.world.operations
+        operations = operating.renewing.harness.operations
         await operating.make(80)  # eight of them run concurrently
         await operating.start(all=True)
         await trio.sleep(2.5)
@@ -321,13 +321,13 @@ async def test_unconfirmed_storage_write_neither_starts_nor_continues_an_operati
 
     async with open_operating() as operating:
         await operating.make(1)
-        operations, storage = operating.renewing.world.operations, operating.renewing.world.storage
+        operations, storage = operating.renewing.harness.operations, operating.renewing.harness.storage
         put, where = storage.put, keys.BULK_OPERATION.build_path("certificates", "1")
         monkeypatch.setattr(storage, "put", unanswered)
         with pytest.raises(StorageUnavailable):
             await operating.start("revoke", all=True)
         monkeypatch.setattr(storage, "put", put)
-        await operating.renewing.world.base.collections.catch_up()
+        await operating.renewing.harness.base.collections.catch_up()
         await trio.sleep(120)
         assert ((await storage.get(where)).value or {})["state"] == "aborted"  # so no leader begins it
         await operating.start(all=True, days=7)
@@ -363,17 +363,17 @@ async def test_aborted_operation_does_not_restart_after_a_storage_restore(autoju
     async with open_operating(run=False) as operating:
         await operating.make(1)
         await operating.start("revoke", all=True)
-        storage, operations = operating.renewing.world.storage, operating.renewing.world.operations
+        storage, operations = operating.renewing.harness.storage, operating.renewing.harness.operations
         where = keys.BULK_OPERATION.build_path("certificates", "1")
         before, backup = await storage.get(where), await create_backup_bytes(storage)
         await trio.sleep(HOUR)
         await operations.change_state("1", BulkOperationState.ABORTED)
         await storage.put(where, before.value or {}, expected=before.version + 1)  # Vault's own snapshot
-        await operating.renewing.world.base.collections.reconcile(after_rollback=True)  # of the next leader
+        await operating.renewing.harness.base.collections.reconcile(after_rollback=True)  # of the next leader
         assert (await operating.get_status())[0] == ((await storage.get(where)).value or {})["state"] == "aborted"
         await operating.start(all=True)
         await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))  # the snapshot is from before
-        await operating.renewing.world.base.collections.reconcile(after_rollback=True)
+        await operating.renewing.harness.base.collections.reconcile(after_rollback=True)
         await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))
         await operations.change_state("2", BulkOperationState.ABORTED)
     await restore(backup, restored)
@@ -416,7 +416,7 @@ async def test_certificate_being_renewed_at_the_start_is_revoked_too(autojump_cl
 
     async with open_operating(ca=MemoryCa(before)) as operating, trio.open_nursery() as nursery:
         (_, second) = await operating.make(2)
-        nursery.start_soon(operating.renewing.world.certificates.renew, second.id, "a test")
+        nursery.start_soon(operating.renewing.harness.certificates.renew, second.id, "a test")
         await trio.sleep(1)
         await operating.start(all=True, revoke=True, reason="keyCompromise")
         await trio.sleep(1)
@@ -439,7 +439,7 @@ async def test_revocation_during_a_renewal_revokes_old_and_new_certificate(
 
     async with open_operating(ca=MemoryCa(before)) as operating, trio.open_nursery() as nursery:
         (certificate,) = await operating.make(1)
-        nursery.start_soon(operating.renewing.world.certificates.renew, certificate.id, "a test")
+        nursery.start_soon(operating.renewing.harness.certificates.renew, certificate.id, "a test")
         await trio.sleep(1)
         with capture_logs() as logs:
             await operating.start("revoke", all=True, reason="keyCompromise")
@@ -469,7 +469,7 @@ async def test_certificate_pending_revocation_is_not_shown_as_valid(autojump_clo
         (certificate,) = await operating.make(1)
         await operating.start(all=True, revoke=True)
         await trio.sleep(10)
-        versions = await operating.renewing.world.certificates.list_versions(certificate.id)
+        versions = await operating.renewing.harness.certificates.list_versions(certificate.id)
         assert [bool(version.unrevoked) for version in versions] == [False, True]
         go.set()
 
@@ -481,7 +481,7 @@ async def test_certificate_cannot_escape_a_revocation_through_a_renewal(
         (certificate,) = await operating.make(1)
         await operating.start("revoke", all=True, reason="keyCompromise")
         assert (await operating.get_status())[1].left == 1
-        certificates = operating.renewing.world.certificates
+        certificates = operating.renewing.harness.certificates
         with pytest.raises(Conflict, match="bulk operation 1 will revoke"):
             await certificates.renew(certificate.id, "a test")
         with pytest.raises(Conflict, match="bulk operation 1 will revoke"):
@@ -502,7 +502,7 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
     ca, host = MemoryCa(before), CertificateId("alice", "test", "host.example")
     async with open_operating(storage=storage, ca=ca, run=False) as operating:
         await operating.make(1)
-        certificates = operating.renewing.world.certificates
+        certificates = operating.renewing.harness.certificates
         await certificates.request(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(60)
         away = True
@@ -514,7 +514,7 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
         await trio.sleep(2 * HOUR)
         state, progress = await operating.get_status()
         assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
-        certificates = operating.renewing.world.certificates
+        certificates = operating.renewing.harness.certificates
         await certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
         assert operating.revoked.count(1) == 2  # the other certificate and the host's
@@ -526,12 +526,12 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating() as operating:
-        world, csr = operating.renewing.world, csr_for("host.example")
+        harness, csr = operating.renewing.harness, csr_for("host.example")
         operating.renewing.ca.lifetime = timedelta(hours=12)
-        await world.certificates.request(ALICE, certificate_params(domain="host.example", csr=csr))
+        await harness.certificates.request(ALICE, certificate_params(domain="host.example", csr=csr))
         await operating.make(2)
         params: dict[str, Any] = {"all": True, "revoke": True, "reason": "1"}
-        preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**params))
+        preview = await harness.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**params))
         assert (preview.total, preview.host_keys) == (3, 1)
         assert preview.warnings[0].startswith("certificates whose host must generate a new key: 1. Until then")
         await operating.start(**params)
@@ -544,15 +544,15 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
         view = operating.renewing.plans.describe_renewal(present)
         assert (view["code"], view["new_key_wanted"]) == ("held", True)
         with pytest.raises(InvalidRequest, match="bulk operation 1 is replacing") as caught:
-            await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="host.example"))
+            await harness.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="host.example"))
         assert caught.value.where == "csr"
         with pytest.raises(InvalidRequest, match="create a new key"):
-            await world.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr, days=10))
-        await world.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
+            await harness.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr, days=10))
+        await harness.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
         assert operating.revoked == [1, 1, 1]
         assert (await operating.get_status())[0] == "done"
-        view = operating.renewing.plans.describe_renewal(world.state.certificates.get(host.key))  # type: ignore[arg-type]
+        view = operating.renewing.plans.describe_renewal(harness.state.certificates.get(host.key))  # type: ignore[arg-type]
         assert "new_key_wanted" not in view
 
 
@@ -562,7 +562,7 @@ async def test_host_key_is_reused_if_not_leaked_or_explicitly_allowed(
 ) -> None:
     async with open_operating() as operating:
         csr = csr_for("host.example")
-        await operating.renewing.world.certificates.request(ALICE, certificate_params(domain="host.example", csr=csr))
+        await operating.renewing.harness.certificates.request(ALICE, certificate_params(domain="host.example", csr=csr))
         await trio.sleep(1)
         await operating.start(names=("host.*",), **params)
         await trio.sleep(10)
@@ -574,7 +574,7 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async def before(step: str) -> None:
-        began = operating.renewing.world.state.operations.get("1") is not None
+        began = operating.renewing.harness.state.operations.get("1") is not None
         if step == "order" and began and operating.renewing.ca.requests[-1].identifiers[0].value == "1.example":
             raise IssuanceFailed(
                 "refused: caa", AcmeProblemDocument(type="urn:ietf:params:acme:error:caa", detail="no")
@@ -588,16 +588,16 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
         state, progress = await operating.get_status()
         assert (state, progress.done, progress.failed) == ("running", 2, 1)
         ends_at = progress.estimate_completion_time(
-            operating.renewing.world.operations.get_operation("1"), NOW + timedelta(hours=2)
+            operating.renewing.harness.operations.get_operation("1"), NOW + timedelta(hours=2)
         )
         assert ends_at is None  # needs manual action first
         (failure,) = progress.failures
         assert (failure.key, failure.cause, failure.error) == ("alice/test/1.example", "caa", "refused: caa")
         # The retry delays are 1 min, 10 min, 100 min.
-        assert operating.renewing.world.state.get_renewal_state(operating.certificates[1]).failures == 3
-        await operating.renewing.world.operations.change_state("1", BulkOperationState.ABORTED)
-        operating.renewing.world.state.publish_renewal_state(
-            failure.key, operating.renewing.world.state.get_renewal_state(operating.certificates[0])
+        assert operating.renewing.harness.state.get_renewal_state(operating.certificates[1]).failures == 3
+        await operating.renewing.harness.operations.change_state("1", BulkOperationState.ABORTED)
+        operating.renewing.harness.state.publish_renewal_state(
+            failure.key, operating.renewing.harness.state.get_renewal_state(operating.certificates[0])
         )
         state, final_progress = await operating.get_status()
         assert (state, final_progress.done, final_progress.failures) == ("aborted", 2, (failure,))
@@ -616,7 +616,7 @@ async def test_operation_ignores_backoff_from_earlier_failures(
 ) -> None:
     async with open_operating(ari=True) as operating:
         (made,) = await operating.make(1)
-        state = operating.renewing.world.state
+        state = operating.renewing.harness.state
         renewal_state = replace(
             state.get_renewal_state(made), failures=4, error="refused", retry_at=NOW + timedelta(hours=26)
         )
@@ -640,14 +640,14 @@ async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_r
         for certificate in made:
             ca.windows[certificate.serial] = quiet
         for certificate in made:
-            await operating.renewing.world.certificates.renew(certificate.id, "so that it has just been renewed")
+            await operating.renewing.harness.certificates.renew(certificate.id, "so that it has just been renewed")
         for certificate in operating.certificates:
             ca.windows[certificate.serial] = quiet
         await trio.sleep(2 * HOUR)
         moved = {certificate.domain for certificate in operating.certificates[:10]}
         for certificate in operating.certificates[:10]:
             ca.windows[certificate.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
-        preview = await operating.renewing.world.operations.preview_operation(
+        preview = await operating.renewing.harness.operations.preview_operation(
             BulkOperationKind.REPLACE, OperationParams(ari=True)
         )
         assert preview.total == 0  # as far as is known
@@ -711,11 +711,11 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
                 operating.renewing.plans.describe_renewal(certificate)["reason"]
                 == "bulk operation 1 will revoke this certificate"
             )
-        await operating.renewing.world.operations.change_state("1", BulkOperationState.PAUSED)
+        await operating.renewing.harness.operations.change_state("1", BulkOperationState.PAUSED)
         away = False
         await trio.sleep(9 * HOUR)
         assert (await operating.get_status())[1].done == 3
-        await operating.renewing.world.operations.change_state("1", BulkOperationState.RUNNING)
+        await operating.renewing.harness.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(2 * HOUR)
         assert [certificate.domain for certificate in operating.certificates] == ["11.example"]
         assert operating.revoked == [5] * 11
@@ -745,16 +745,16 @@ async def test_failed_revocation_is_retried_before_the_operation_finishes(
         assert operating.revoked == [4] * 3
         assert (await operating.get_status())[0] == "done"
         assert {certificate.renewal_count for certificate in operating.certificates} == {1}
-        assert await operating.renewing.world.issuing.open_orders.order_records.read_all() == []
+        assert await operating.renewing.harness.issuing.open_orders.order_records.read_all() == []
 
 
 async def test_preview_reports_scope_and_duration_under_rate_limits(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         await operating.make(20)
-        settings = world.base.context.settings
+        settings = harness.base.context.settings
         params = OperationParams(all=True)
-        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, params)
+        preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, params)
         (at_ca,) = preview.issuers.values()
         assert (preview.total, dict(preview.owners), preview.host_keys) == (20, {"alice": 20}, 0)
         # 10 s each, with growing concurrency.
@@ -766,18 +766,18 @@ async def test_preview_reports_scope_and_duration_under_rate_limits(autojump_clo
         set_limit = attrs.evolve(settings.issuers["test"], max_orders=8)
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": set_limit}))
         # 20 / 8 x 10 s.
-        assert (await world.operations.preview_operation(BulkOperationKind.RENEW, params)).seconds == 25.0
+        assert (await harness.operations.preview_operation(BulkOperationKind.RENEW, params)).seconds == 25.0
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": attrs.evolve(set_limit, max_orders=0)}))
         with_limits(settings, "letsencrypt-staging")
         limits = attrs.evolve(settings.issuers["test"].limits, new_orders=None)
         config = attrs.evolve(settings.issuers["test"], limits=limits)
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": config}))
-        assert (await world.operations.preview_operation(BulkOperationKind.RENEW, params)).seconds == 12.5
+        assert (await harness.operations.preview_operation(BulkOperationKind.RENEW, params)).seconds == 12.5
         settings.apply_config(attrs.evolve(settings.config, issuers={}))
-        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, params)
+        preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, params)
         assert preview.warnings == ("certificates that can't be processed until issuer 'test' is configured: 20",)
-        assert world.ca.requests[20:] == []
-        assert list(world.operations.list_operations()) == []
+        assert harness.ca.requests[20:] == []
+        assert list(harness.operations.list_operations()) == []
 
 
 @pytest.mark.parametrize(
@@ -805,7 +805,7 @@ async def test_invalid_parameter_is_refused_with_its_field_name(
 
 async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
-        operations, storage = operating.renewing.world.operations, operating.renewing.world.storage
+        operations, storage = operating.renewing.harness.operations, operating.renewing.harness.storage
         await operating.make(1)
         for _ in range(55):
             operation = await operating.start(all=True)
@@ -815,7 +815,7 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
         operation_ids = [operation.id for operation in operations.list_operations()]
         assert operation_ids == [str(number) for number in range(75, 5, -1)]
         for _ in range(2):  # tombstones outlive one cleanup
-            await operating.renewing.world.base.collections.clean_up()
+            await operating.renewing.harness.base.collections.clean_up()
         assert len(await storage.list("certificates/.acme-manager/operations")) == 70
         with pytest.raises(Conflict, match="20 bulk operations are already in progress"):
             await operating.start(all=True)
@@ -840,7 +840,7 @@ async def test_progress_is_recomputed_only_for_changed_certificates(
             return covers(operation, certificate, state)
 
         monkeypatch.setattr(BulkOperation, "is_pending_for", counted)
-        state = operating.renewing.world.state
+        state = operating.renewing.harness.state
         state.publish_renewal_state(
             made[3].id.key, RenewalState(leaf=made[3].fingerprint, error="no", cause="dns", failures=1)
         )
@@ -866,15 +866,15 @@ async def test_certificate_deleted_before_its_turn_counts_as_removed(
             raise IssuerUnavailable("away")
 
     async with open_operating(ca=MemoryCa(before)) as operating:
-        world, _ = operating.renewing.world, await operating.make(5)
+        harness, _ = operating.renewing.harness, await operating.make(5)
         for kind, total in (("renew", 5), ("revoke", 3)):
             away = True
             id = (await operating.start(kind, all=True)).id
             await trio.sleep(10)
             by_hand, by_owner = (certificate.id for certificate in operating.certificates[:2])
-            await world.storage.purge(f"certificates/{by_hand.key}")
-            await world.reconciler.resync()
-            await world.removal.delete(by_owner, revoke=False)
+            await harness.storage.purge(f"certificates/{by_hand.key}")
+            await harness.reconciler.resync()
+            await harness.removal.delete(by_owner, revoke=False)
             state, progress = await operating.get_status(id)
             assert (state, progress.done, progress.left, progress.removed) == ("running", 0, total - 2, 2)
             away = False

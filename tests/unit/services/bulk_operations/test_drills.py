@@ -41,14 +41,14 @@ def test_a_share_is_spread_over_hosts_and_then_over_owners() -> None:
 
 def send_report(operating: Operating, certificate: Certificate, host: str) -> None:
     """Send the report of an agent that has just verified its deployment."""
-    at = format_rfc3339(operating.renewing.world.base.clock.now())
+    at = format_rfc3339(operating.renewing.harness.base.clock.now())
     seen = InstalledCertificate(
         issuer="test",
         domain=certificate.domain,
         fingerprint=certificate.fingerprint,
         served=ServedCertificateProbe(ok=True, at=at),
     )
-    operating.renewing.world.services.activity.reports.accept_report(
+    operating.renewing.harness.services.activity.reports.accept_report(
         "alice", AgentHostReport(host=host, certificates=(seen,))
     )
 
@@ -60,8 +60,8 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
     The last goes offline after its first report.
     """
     async with open_operating(**options) as operating, trio.open_nursery() as nursery:
-        world = operating.renewing.world
-        with world.services.activity.reports.subscribed():
+        harness = operating.renewing.harness
+        with harness.services.activity.reports.subscribed():
             made = await operating.make(HOSTS)
             for certificate in made:
                 send_report(operating, certificate, f"web-{certificate.domain[0]}")
@@ -86,7 +86,7 @@ async def test_result_has_first_median_and_last_time_and_lists_the_offline_host(
     async with hosts() as operating:
         drill = await operating.start(all=True, share=100)
         await trio.sleep(1000)
-        operations = operating.renewing.world.operations
+        operations = operating.renewing.harness.operations
         assert (drill.total, (await operating.get_status())[0], operations.drills.compute_outcome(drill).reached) == (
             10,
             "running",
@@ -112,7 +112,7 @@ async def test_drill_can_be_stopped_and_respects_renewal_hours_by_default(
         calm = await operating.start(all=True, share=50)
         await trio.sleep(1000)
         assert not any(certificate.renewal_count for certificate in operating.certificates)
-        operations = operating.renewing.world.operations
+        operations = operating.renewing.harness.operations
         stopped = await operations.change_state(calm.id, BulkOperationState.ABORTED)
         assert stopped.outcome is not None
         assert (stopped.outcome.reached, len(stopped.failures)) == (0, 5)
@@ -125,7 +125,7 @@ async def test_drill_can_be_stopped_and_respects_renewal_hours_by_default(
 async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(limits="letsencrypt") as operating:
         await operating.make(30)
-        settings = operating.renewing.world.base.context.settings
+        settings = operating.renewing.harness.base.context.settings
         limits = attrs.evolve(
             RATE_LIMIT_PRESETS["letsencrypt"],
             new_orders=TokenBucketLimit(5, HOUR),
@@ -144,7 +144,7 @@ async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc
 async def test_a_drill_with_nothing_to_replace_replaces_nothing(autojump_clock: trio.abc.Clock) -> None:
     async with hosts() as operating:
         params = OperationParams(owners=("nobody",), share=5)
-        preview = await operating.renewing.world.operations.preview_operation(BulkOperationKind.REPLACE, params)
+        preview = await operating.renewing.harness.operations.preview_operation(BulkOperationKind.REPLACE, params)
         assert preview.total == 0
         with pytest.raises(InvalidRequest, match="only allowed for operations that replace"):
-            await operating.renewing.world.operations.list_selected_certificates(OperationParams(all=True, share=5))
+            await operating.renewing.harness.operations.list_selected_certificates(OperationParams(all=True, share=5))

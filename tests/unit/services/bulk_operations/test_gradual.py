@@ -33,9 +33,9 @@ def left(operating: Operating) -> int:
 async def test_client_certificate_without_csr_is_not_subtracted_from_host_keys(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         [certificate] = await operating.make(1)
-        world = operating.renewing.world
-        world.state.publish_certificate(replace(certificate, name="client", acme_account="a"))
-        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))
+        harness = operating.renewing.harness
+        harness.state.publish_certificate(replace(certificate, name="client", acme_account="a"))
+        preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))
         assert preview.warnings == ("certificates that their ACME clients will renew in an upcoming run: 1",)
 
 
@@ -44,17 +44,19 @@ async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
 ) -> None:
     async with open_operating() as operating:
         first, *_ = await operating.make(50, key_type=OLD)
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         host = replace(first, name="host", quoted_csr=encode_quoted_text(csr_for("0.example")))
-        world.state.publish_certificate(host)
-        world.state.publish_certificate(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
-        preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**GRADUAL_PARAMS))
+        harness.state.publish_certificate(host)
+        harness.state.publish_certificate(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
+        preview = await harness.operations.preview_operation(
+            BulkOperationKind.REPLACE, OperationParams(**GRADUAL_PARAMS)
+        )
         assert (preview.total, preview.per_day, preview.seconds) == (50, 50, DAY)
         unable = {failure.key: failure.error.partition(" generates")[0] for failure in preview.unable}
         assert unable == {"alice/client": "Caddy/2", "alice/host": "the host"}
         same = OperationParams(names=("0.example",), new_key_type=OLD)
-        assert (await world.operations.preview_operation(BulkOperationKind.REPLACE, same)).unable == ()
-        renewal = await world.operations.preview_operation(
+        assert (await harness.operations.preview_operation(BulkOperationKind.REPLACE, same)).unable == ()
+        renewal = await harness.operations.preview_operation(
             BulkOperationKind.RENEW, OperationParams(names=("0.example",))
         )
         assert renewal.warnings == (
@@ -70,10 +72,10 @@ async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
             await trio.sleep(PART)
             there.append(left(operating))
             if part == 3:  # an update or renewal of a remaining certificate also gets the new type
-                await world.certificates.update(
+                await harness.certificates.update(
                     ALICE, certificate_params(domain="0.example", san="www.0.example", key_type=OLD)
                 )
-                await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
+                await harness.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
                 changed = [
                     certificate
                     for certificate in operating.certificates
@@ -98,12 +100,12 @@ async def test_next_leader_continues_and_a_pause_causes_no_burst(
         await trio.sleep(5 * PART)
         there = left(operating)
         assert 7 < there < 23
-        operations = operating.renewing.world.operations
-        operating.renewing.world.state.operations.unpublish(running.id)
-        await operating.renewing.world.base.collections.reconcile(after_rollback=True)  # only storage has it
+        operations = operating.renewing.harness.operations
+        operating.renewing.harness.state.operations.unpublish(running.id)
+        await operating.renewing.harness.base.collections.reconcile(after_rollback=True)  # only storage has it
         assert operations.get_operation(running.id) == running
         await operations.change_state(running.id, BulkOperationState.PAUSED)
-        await operating.renewing.world.certificates.renew_for_caller(
+        await operating.renewing.harness.certificates.renew_for_caller(
             ALICE, RenewParams(issuer="test", domain="0.example")
         )
         await trio.sleep(4 * PART)
@@ -118,14 +120,14 @@ async def test_next_leader_continues_and_a_pause_causes_no_burst(
 async def test_gradual_replacement_respects_renewal_hours_by_default(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(common=CommonConfig(renewal_freezes=("nov-dec",))) as operating:
         await operating.make(5, key_type=OLD)
-        preview = await operating.renewing.world.operations.preview_operation(
+        preview = await operating.renewing.harness.operations.preview_operation(
             BulkOperationKind.REPLACE, OperationParams(**GRADUAL_PARAMS)
         )
         assert any("unless you set 'any_time'" in warning for warning in preview.warnings)
         calm = await operating.start(**GRADUAL_PARAMS)
         await trio.sleep(11 * PART)
         assert left(operating) == 5
-        await operating.renewing.world.operations.change_state(calm.id, BulkOperationState.ABORTED)
+        await operating.renewing.harness.operations.change_state(calm.id, BulkOperationState.ABORTED)
         await operating.start(**GRADUAL_PARAMS, any_time=True)
         await trio.sleep(11 * PART)
         assert left(operating) == 0
@@ -160,7 +162,7 @@ async def test_operation_stays_open_until_host_reports_are_loaded(
         await operating.start(all=True)
         await trio.sleep(600)
         assert (await operating.get_status())[0] == BulkOperationState.RUNNING
-        with operating.renewing.world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
+        with operating.renewing.harness.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
             pass
         await trio.sleep(600)
         assert (await operating.get_status())[0] == BulkOperationState.DONE

@@ -25,7 +25,7 @@ from acme_manager.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.bulk_operations.harness import open_operating
-from tests.unit.services.harness import ALICE, certificate_params, open_world, settings_with, unreachable_dns
+from tests.unit.services.harness import ALICE, certificate_params, open_harness, settings_with, unreachable_dns
 from tests.unit.services.orders.fallback_ca import failing, second_ca
 from tests.unit.services.renewal.harness import DAY
 
@@ -36,8 +36,8 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
     second = second_ca()
     async with open_operating(fallback={"second": second}) as operating:
         before = await operating.make(5)
-        world, first = operating.renewing.world, operating.renewing.ca
-        preview = await world.operations.preview_operation(
+        harness, first = operating.renewing.harness, operating.renewing.ca
+        preview = await harness.operations.preview_operation(
             BulkOperationKind.MOVE, OperationParams(issuers=("test",), to="second")
         )
         assert {name: issuer.certificates for name, issuer in preview.issuers.items()} == {"second": 5}
@@ -58,7 +58,7 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
         assert (
             len(
                 (
-                    await world.operations.scan_affected_certificates(
+                    await harness.operations.scan_affected_certificates(
                         BulkOperationKind.REVOKE, OperationParams(issuers=("second",))
                     )
                 ).left
@@ -66,8 +66,8 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
             == 5
         )
 
-        await world.certificates.update(ALICE, certificate_params(domain="0.example", san="www.0.example"))
-        await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
+        await harness.certificates.update(ALICE, certificate_params(domain="0.example", san="www.0.example"))
+        await harness.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
         assert (len(first.placed), len(second.placed)) == (5, 7)
         await trio.sleep(10)
         await operating.start("renew", all=True)
@@ -87,10 +87,10 @@ async def test_moved_certificate_can_be_transferred_after_the_old_issuer_is_remo
         await operating.make(1)
         await operating.start("move", all=True, to="second")
         await trio.sleep(10)
-        services, world = operating.renewing.world.services, operating.renewing.world
+        services, harness = operating.renewing.harness.services, operating.renewing.harness
         second = ConfiguredIssuer(services.settings.issuers["second"], services.issuers.get("second"))
         services.issuers.replace_all({"second": second})
-        world.state.tokens.put("web", attrs.evolve(ALICE, id="web", username="web"))
+        harness.state.tokens.put("web", attrs.evolve(ALICE, id="web", username="web"))
         done = await services.metadata_changes.transfer_certificates(
             OperationParams(issuers=("second",), to="web"), lambda *_: None
         )
@@ -116,7 +116,7 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
 ) -> None:
     async with open_operating(fallback={"second": second_ca(failing(IssuanceFailed("not yet")))}) as operating:
         await operating.make(1)
-        world, settings = operating.renewing.world, operating.renewing.world.base.context.settings
+        harness, settings = operating.renewing.harness, operating.renewing.harness.base.context.settings
         before = settings.config
         await operating.start("move", all=True, to="second")
         await trio.sleep(10)
@@ -124,11 +124,11 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
         settings.apply_config(attrs.evolve(before, issuers={"test": alone}))
         await trio.sleep(120)
         assert (await operating.get_status())[0] == "paused"
-        await world.certificates.renew(FIRST, "it is due")
+        await harness.certificates.renew(FIRST, "it is due")
         assert len(operating.renewing.ca.placed) == 2
 
         settings.apply_config(before)
-        await world.operations.change_state("1", BulkOperationState.RUNNING)
+        await harness.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(10)
         assert (await operating.get_status())[0] == "done"
         assert operating.certificates[0].issued_by == "second"
@@ -156,7 +156,7 @@ async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock
     second = second_ca()
     async with open_operating(fallback={"second": second}, lookup=lookup) as operating:
         await operating.make(4)
-        operations, params = operating.renewing.world.operations, OperationParams(all=True, to="second")
+        operations, params = operating.renewing.harness.operations, OperationParams(all=True, to="second")
         _, refused, unknown, *_ = (await operations.preview_operation(BulkOperationKind.MOVE, params)).warnings
         assert refused == (
             "CAA records don't let 'second' issue for 1.example, so no order is placed for these names: "
@@ -190,10 +190,10 @@ async def test_preview_warns_if_clients_do_not_trust_the_new_issuer(
         IssuerConfig(name="mtls", type="vault-pki", role="clients"),
         *(IssuerConfig(name=name, type="vault-pki", role="servers") for name in ("private", "same-root")),
     ]
-    async with open_world() as world:
-        settings = world.base.context.settings
+    async with open_harness() as harness:
+        settings = harness.base.context.settings
         settings.apply_config(settings_with(CommonConfig(), *configs).config)
-        warnings = await world.issuing.version_checker.preview_renewals(
+        warnings = await harness.issuing.version_checker.preview_renewals(
             [Certificate(issuer=source, domain="www.example")], settings.issuers[target], TRUST_FLAWS
         )
     assert [warning.partition(",")[0] for warning in warnings if "TLS " in warning] == expected

@@ -23,5 +23,5 @@ async def test_bulk_replacement_keeps_and_does_not_revoke_the_old_certificate(au
 
         (current,) = operating.certificates
         assert current.serial == old.serial
-        assert operating.renewing.world.state.get_renewal_state(current).cause == "wrong_certificate"
+        assert operating.renewing.harness.state.get_renewal_state(current).cause == "wrong_certificate"
         assert operating.revoked == []

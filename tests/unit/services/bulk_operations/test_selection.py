@@ -20,18 +20,18 @@ from tests.unit.services.harness import ALICE
 @pytest.mark.parametrize("kind", ["revoke", "replace"])
 async def test_later_edits_change_nothing_about_the_selection(autojump_clock: trio.abc.Clock, kind: str) -> None:
     async with open_operating(run=False) as operating:
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         unlabelled, renamed, restored, labelled = await operating.make(4, labels="old=yes")
-        await world.certificates.change_labels(labelled.id, [], ["old"])
-        await world.removal.delete(restored.id, revoke=False)
+        await harness.certificates.change_labels(labelled.id, [], ["old"])
+        await harness.removal.delete(restored.id, revoke=False)
         await operating.start(kind, labels=("old=yes",))
-        await world.certificates.change_labels(labelled.id, ["old=yes"], [])
-        await world.certificates.change_labels(unlabelled.id, [], ["old"])
-        await world.services.certificates.restoration.restore(restored.id, ALICE)
-        await world.services.certificate_moves.rename(
+        await harness.certificates.change_labels(labelled.id, ["old=yes"], [])
+        await harness.certificates.change_labels(unlabelled.id, [], ["old"])
+        await harness.services.certificates.restoration.restore(restored.id, ALICE)
+        await harness.services.certificate_moves.rename(
             renamed.id, CertificateId("alice", name="new"), versions=None, preview=False
         )
-    async with open_operating(storage=world.storage, ca=world.ca) as next_leader:
+    async with open_operating(storage=harness.storage, ca=harness.ca) as next_leader:
         await trio.sleep(600)
         state, progress = await next_leader.get_status()
         assert (state, progress.summary) == ("done", "2 of 2 done")
@@ -44,13 +44,13 @@ async def test_preview_warns_if_the_selection_cannot_be_recorded(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, obstacle: str
 ) -> None:
     async with open_operating() as operating:
-        world = operating.renewing.world
+        harness = operating.renewing.harness
         await operating.make(2, labels="old=yes")
         if obstacle == "size":
             monkeypatch.setattr(selection, "MAX_CONFIRMED_BYTES", 8)
         else:
-            monkeypatch.setattr(world.cluster, "get_data_format", lambda: formats.CONFIRMED_SELECTIONS - 1)
-        preview = await world.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(labels=("old",)))
+            monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.CONFIRMED_SELECTIONS - 1)
+        preview = await harness.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(labels=("old",)))
         assert "will join this operation" in " ".join(preview.warnings)
         assert (await operating.start("revoke", labels=("old",))).confirmed is None
         await trio.sleep(600)

@@ -19,7 +19,7 @@ def csr_for(*names: str, key: PrivateKey | None = None) -> str:
     return base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()
 
 
-async def read_page(world, access=ALL_CERTIFICATES, search="", offset=0, limit=100):
-    return await world.services.certificates.deleted.read_page(
+async def read_page(harness, access=ALL_CERTIFICATES, search="", offset=0, limit=100):
+    return await harness.services.certificates.deleted.read_page(
         access, parse_search_terms(search), PageRequest(offset, limit).select_from_sorted
     )

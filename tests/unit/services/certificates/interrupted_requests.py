@@ -1,10 +1,10 @@
-"""Finishes the interrupted certificate requests of a test world."""
+"""Finishes the interrupted certificate requests of a test harness."""
 
 from acme_manager.services.certificates.wiring import finish_interrupted_requests
-from tests.unit.services.harness import World
+from tests.unit.services.harness import Harness
 
 
-async def finish_requests(world: World) -> None:
+async def finish_requests(harness: Harness) -> None:
     await finish_interrupted_requests(
-        world.services.certificates, world.services.certificate_moves, world.services.access
+        harness.services.certificates, harness.services.certificate_moves, harness.services.access
     )

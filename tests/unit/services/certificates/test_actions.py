@@ -47,7 +47,7 @@ from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.harness import make_request
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, NOW, FixedClock, World, certificate_params, open_world, preflight
+from tests.unit.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness, preflight
 
 KEY = "certificates/alice/test/example.com"
 ORDERS = "certificates/.acme-manager/orders"
@@ -84,28 +84,28 @@ async def _leave_challenge(storage: MemoryStorage, cluster: SingleNode) -> None:
         cluster.put(f"challenge/{trace['token']}", trace["answer"].encode())
 
 
-async def _after_a_change_of_leader(world: World) -> Sequence[Certificate]:
+async def _after_a_change_of_leader(harness: Harness) -> Sequence[Certificate]:
     """Return the certificates that exist after the next leader has resumed the open orders at a working CA."""
-    async with open_world(world.storage) as following:
+    async with open_harness(harness.storage) as following:
         await trio.testing.wait_all_tasks_blocked()
         return following.certificates.list(ALL_CERTIFICATES)
 
 
 async def test_request_without_a_csr_stores_the_generated_key() -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert "PRIVATE KEY" in stored.private_key
         assert stored.certificate.expires == "2027-02-22 12:00:00 +0000 UTC"
         assert stored.certificate.encryption == "ECDSA-256"
-        assert await world.certificates.get(stored.certificate.id) == stored
-        assert (await world.storage.get(KEY)).version == 1
-        assert await world.storage.list(ORDERS) == []
+        assert await harness.certificates.get(stored.certificate.id) == stored
+        assert (await harness.storage.get(KEY)).version == 1
+        assert await harness.storage.list(ORDERS) == []
 
 
 async def test_a_request_with_a_csr_keeps_no_key() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         csr = csr_for("example.com")
-        stored = await world.certificates.request(ALICE, certificate_params(csr=csr))
+        stored = await harness.certificates.request(ALICE, certificate_params(csr=csr))
         assert stored.private_key == ""
         assert stored.certificate.csr == csr
         assert leaf_matches_csr_key(
@@ -114,20 +114,20 @@ async def test_a_request_with_a_csr_keeps_no_key() -> None:
 
 
 async def test_the_chain_is_in_the_certificate_only_when_bundled() -> None:
-    async with open_world() as world:
-        bundled = await world.certificates.request(ALICE, certificate_params(bundle=True))
-        plain = await world.certificates.request(ALICE, certificate_params(name="plain"))
+    async with open_harness() as harness:
+        bundled = await harness.certificates.request(ALICE, certificate_params(bundle=True))
+        plain = await harness.certificates.request(ALICE, certificate_params(name="plain"))
     assert bundled.cert.count("BEGIN CERTIFICATE") == 2
     assert plain.cert.count("BEGIN CERTIFICATE") == 1
     assert plain.ca_issuer.count("BEGIN CERTIFICATE") == bundled.ca_issuer.count("BEGIN CERTIFICATE") == 1
 
 
 async def test_certificate_truncated_to_ca_expiry_is_reported() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with capture_logs() as logs:
-            await world.certificates.request(ALICE, certificate_params())
-            world.ca.own_end = NOW + world.ca.lifetime
-            await world.certificates.request(ALICE, certificate_params(name="short"))
+            await harness.certificates.request(ALICE, certificate_params())
+            harness.ca.own_end = NOW + harness.ca.lifetime
+            await harness.certificates.request(ALICE, certificate_params(name="short"))
     warnings = [
         (entry["key"], entry["issuer"], entry["alerted_as"]) for entry in logs if entry["log_level"] == "warning"
     ]
@@ -142,30 +142,30 @@ async def test_slow_key_generation_does_not_block_other_tasks(monkeypatch: pytes
         return generate_private_key(KeyType.EC256)
 
     monkeypatch.setattr("acme_manager.services.orders.key_reuse.generate_private_key", make)
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(key_type="rsa4096"))
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(key_type="rsa4096"))
     assert makers != [threading.main_thread()]
 
 
 async def test_existing_certificate_is_not_ordered_again() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
-            await world.certificates.request(ALICE, certificate_params())
-        assert len(world.ca.placed) == 1
+            await harness.certificates.request(ALICE, certificate_params())
+        assert len(harness.ca.placed) == 1
 
 
 async def test_identical_concurrent_requests_place_one_order() -> None:
     results: list[StoredCertificate] = []
-    async with open_world() as world:
+    async with open_harness() as harness:
 
         async def ask() -> None:
-            results.append(await world.certificates.request(ALICE, certificate_params()))
+            results.append(await harness.certificates.request(ALICE, certificate_params()))
 
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(ask)
-        assert len(world.ca.placed) == 1
+        assert len(harness.ca.placed) == 1
     assert results[0] == results[1] == results[2]
 
 
@@ -175,19 +175,19 @@ async def test_another_request_for_a_certificate_under_way_is_refused() -> None:
     async def before(_step: str) -> None:
         await go.wait()
 
-    async with open_world(before=before) as world, trio.open_nursery() as nursery:
-        nursery.start_soon(world.certificates.request, ALICE, certificate_params())
+    async with open_harness(before=before) as harness, trio.open_nursery() as nursery:
+        nursery.start_soon(harness.certificates.request, ALICE, certificate_params())
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(OperationInProgress):
-            await world.certificates.request(ALICE, certificate_params(san="other.example.com"))
+            await harness.certificates.request(ALICE, certificate_params(san="other.example.com"))
         go.set()
 
 
 async def test_steps_are_reported_in_order() -> None:
     steps: list[IssuanceStep] = []
-    async with open_world() as world:
-        with world.issuing.progress.watch_steps(lambda _id, step: steps.append(step)):
-            await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        with harness.issuing.progress.watch_steps(lambda _id, step: steps.append(step)):
+            await harness.certificates.request(ALICE, certificate_params())
     assert steps == [
         IssuanceStep.ORDERED,
         IssuanceStep.PRESENTED,
@@ -226,108 +226,110 @@ async def test_steps_are_reported_in_order() -> None:
     ],
 )
 async def test_invalid_request_error_names_field_and_reason(changes: dict[str, object], where: str, text: str) -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest) as refused:
-            await world.certificates.request(ALICE, certificate_params(**changes))
+            await harness.certificates.request(ALICE, certificate_params(**changes))
         assert refused.value.where == where
         assert text in str(refused.value)
-        assert world.ca.placed == []
+        assert harness.ca.placed == []
 
 
 async def test_all_validation_errors_are_reported_together() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest) as refused:
-            await world.certificates.request(ALICE, certificate_params(domain="a..b", labels="1=2", renewal_days="x"))
+            await harness.certificates.request(ALICE, certificate_params(domain="a..b", labels="1=2", renewal_days="x"))
     assert [error.where for error in refused.value.validation_errors] == ["domain", "renewal_days", "labels"]
 
 
 async def test_a_csr_for_other_names_is_refused() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest, match="CSR Domains should match 'SAN' parameter"):
-            await world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com", "evil.example")))
+            await harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com", "evil.example")))
         with pytest.raises(InvalidRequest, match="CSR Common Name should match 'domain'"):
-            await world.certificates.request(ALICE, certificate_params(csr=csr_for("evil.example")))
+            await harness.certificates.request(ALICE, certificate_params(csr=csr_for("evil.example")))
 
 
 async def test_server_made_keys_can_be_forbidden() -> None:
-    async with open_world(common=CommonConfig(server_managed_keys=False)) as world:
+    async with open_harness(common=CommonConfig(server_managed_keys=False)) as harness:
         with pytest.raises(InvalidRequest, match="missing 'csr' parameter"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
 
 
 async def test_the_allow_lists_of_a_token_hold_for_every_name() -> None:
     narrow = attrs.evolve(ALICE, domains=("*.example.com",), issuers=("te*",))
-    async with open_world() as world:
-        await world.certificates.request(narrow, certificate_params(domain="www.example.com", san="a.b.example.com"))
+    async with open_harness() as harness:
+        await harness.certificates.request(narrow, certificate_params(domain="www.example.com", san="a.b.example.com"))
         with pytest.raises(NameNotAllowed, match=r"may not request: example\.com, other\.example"):
-            await world.certificates.request(narrow, certificate_params(san="x.example.com,other.example"))
+            await harness.certificates.request(narrow, certificate_params(san="x.example.com,other.example"))
         with pytest.raises(
             NameNotAllowed, match=r"may not request: www\.exmaple\.com; did you mean 'www\.example\.com'"
         ):
-            await world.certificates.request(narrow, certificate_params(domain="www.exmaple.com"))
+            await harness.certificates.request(narrow, certificate_params(domain="www.exmaple.com"))
         with pytest.raises(NameNotAllowed, match="may not use issuer 'test'"):
-            await world.certificates.request(attrs.evolve(ALICE, issuers=("prod",)), certificate_params())
+            await harness.certificates.request(attrs.evolve(ALICE, issuers=("prod",)), certificate_params())
 
 
 async def test_a_unicode_name_is_found_under_any_spelling() -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params(domain="Bücher.example"))
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params(domain="Bücher.example"))
         assert stored.certificate.domain == "xn--bcher-kva.example"
         for spelling in ("Bücher.example", "XN--BCHER-KVA.example"):
-            assert await world.certificates.get(replace(stored.certificate.id, domain=spelling)) == stored
+            assert await harness.certificates.get(replace(stored.certificate.id, domain=spelling)) == stored
 
 
 async def test_short_lifetime_is_allowed_with_a_longer_renewal_window() -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params(days=6))
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params(days=6))
         assert stored.certificate.days == 6
 
 
 async def test_metadata_change_places_no_order() -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        second = await world.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="5-6"))
-        assert len(world.ca.placed) == 1
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        second = await harness.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="5-6"))
+        assert len(harness.ca.placed) == 1
         assert second.cert == first.cert
         assert second.private_key == first.private_key
         assert second.certificate.labels == "env=prod"
         assert second.certificate.renewal_date > first.certificate.renewal_date
-        assert (await world.storage.get(KEY)).version == 2
+        assert (await harness.storage.get(KEY)).version == 2
 
 
 @pytest.mark.parametrize("revoke", [False, True])
 async def test_name_change_reissues_and_then_revokes_if_requested(revoke: bool) -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         with capture_logs() as logs:
-            second = await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=revoke))
+            second = await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=revoke))
         assert "warning" not in {entry["log_level"] for entry in logs}
         assert second.cert != first.cert
         assert second.private_key != first.private_key
-        assert world.ca.revoked == ([(first.cert, 4)] if revoke else [])
-        assert await world.storage.list(ORDERS) == []
+        assert harness.ca.revoked == ([(first.cert, 4)] if revoke else [])
+        assert await harness.storage.list(ORDERS) == []
 
 
 async def test_update_previews_its_changes_and_revokes_with_the_given_reason() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         csr = csr_for("example.com")
-        first = await world.certificates.request(ALICE, certificate_params(csr=csr))
+        first = await harness.certificates.request(ALICE, certificate_params(csr=csr))
         same, leaked = certificate_params(csr=csr, labels="env=prod"), {"revoke": True, "reason": "keyCompromise"}
-        assert world.certificates.find_changes_requiring_reissue(ALICE, same) == []
-        assert world.certificates.find_changes_requiring_reissue(ALICE, certificate_params(san="www.example.com")) == [
+        assert harness.certificates.find_changes_requiring_reissue(ALICE, same) == []
+        assert harness.certificates.find_changes_requiring_reissue(
+            ALICE, certificate_params(san="www.example.com")
+        ) == [
             "csr",
             "san",
         ]
         with pytest.raises(InvalidRequest, match="set 'revoke' to true"):
-            await world.certificates.update(ALICE, certificate_params(reason="superseded"))
+            await harness.certificates.update(ALICE, certificate_params(reason="superseded"))
         with pytest.raises(InvalidRequest, match="the compromised key"):
-            await world.certificates.update(ALICE, certificate_params(csr=csr, days=30, **leaked))
-        await world.certificates.update(ALICE, certificate_params(**leaked))
-        assert world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
+            await harness.certificates.update(ALICE, certificate_params(csr=csr, days=30, **leaked))
+        await harness.certificates.update(ALICE, certificate_params(**leaked))
+        assert harness.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
 async def test_compromised_key_is_refused_for_every_requester() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         key = generate_private_key(KeyType.EC256)
         leaked = csr_for("example.com", key=key)
         for params in (
@@ -335,72 +337,74 @@ async def test_compromised_key_is_refused_for_every_requester() -> None:
             certificate_params(csr=leaked, name="renewed"),
             certificate_params(name="other"),
         ):
-            await world.certificates.request(ALICE, params)
-        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
+            await harness.certificates.request(ALICE, params)
+        await harness.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         for ask, argument in (
-            (world.certificates.request, certificate_params(csr=csr_for("example.com", key=key))),
-            (world.certificates.update, certificate_params(csr=csr_for("example.com", key=key), name="other")),
+            (harness.certificates.request, certificate_params(csr=csr_for("example.com", key=key))),
+            (harness.certificates.update, certificate_params(csr=csr_for("example.com", key=key), name="other")),
         ):
             with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
                 await ask(ALICE, argument)
-            findings = await preflight(world).check_request(ALICE, argument)
+            findings = await preflight(harness).check_request(ALICE, argument)
             assert [
                 result.detail
                 for result in findings
                 if result.check == "key" and result.ok is False and "keyCompromise" in result.detail
             ]
         with pytest.raises(InvalidRequest, match="compromised"):
-            await world.certificates.renew(CertificateId("alice", name="renewed"), "due")
-        await world.certificates.update(ALICE, certificate_params(csr=leaked, name="renewed", labels="env=prod"))
+            await harness.certificates.renew(CertificateId("alice", name="renewed"), "due")
+        await harness.certificates.update(ALICE, certificate_params(csr=leaked, name="renewed", labels="env=prod"))
 
 
 async def test_equivalent_key_type_spelling_does_not_reissue() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(key_type="ec256"))
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(key_type="ec256"))
         for same in ("EC256", ""):
-            assert world.certificates.find_changes_requiring_reissue(ALICE, certificate_params(key_type=same)) == []
-        assert world.certificates.find_changes_requiring_reissue(ALICE, certificate_params(key_type="EC384")) == [
+            assert harness.certificates.find_changes_requiring_reissue(ALICE, certificate_params(key_type=same)) == []
+        assert harness.certificates.find_changes_requiring_reissue(ALICE, certificate_params(key_type="EC384")) == [
             "key_type"
         ]
 
 
 async def test_equivalent_name_spelling_does_not_reissue() -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params(san="www.example.com; shop.example.com"))
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(san="www.example.com; shop.example.com"))
         assert first.certificate.san == "www.example.com,shop.example.com"
         pasted = certificate_params(domain=" https://Example.com/ ", san="“shop.example.com.”\nwww.example.com")
-        assert world.certificates.find_changes_requiring_reissue(ALICE, pasted) == []
-        second = await world.certificates.update(ALICE, pasted)
+        assert harness.certificates.find_changes_requiring_reissue(ALICE, pasted) == []
+        second = await harness.certificates.update(ALICE, pasted)
         assert (second.cert, second.certificate.san) == (first.cert, first.certificate.san)
 
         # The Go program stored names as they were typed.
-        world.state.publish_certificate(
+        harness.state.publish_certificate(
             replace(first.certificate, name="shop", domain="Example.COM", san="www.Example.com")
         )
         assert (
-            world.certificates.find_changes_requiring_reissue(
+            harness.certificates.find_changes_requiring_reissue(
                 ALICE, certificate_params(name="shop", san="www.example.com")
             )
             == []
         )
-        assert world.certificates.find_changes_requiring_reissue(
+        assert harness.certificates.find_changes_requiring_reissue(
             ALICE, certificate_params(name="shop", domain="www.example.com")
         ) == ["domain"]
 
 
 async def test_a_failed_update_leaves_the_old_certificate_unrevoked() -> None:
     async def before(step: str) -> None:
-        if step == "validate" and len(world.ca.placed) > 1:
+        if step == "validate" and len(harness.ca.placed) > 1:
             raise IssuanceFailed("no")
 
-    async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=before) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuanceFailed):
-            await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
-        assert "request" not in world.services.activity.attempts.latest_attempts(EXAMPLE)[0]  # the certificate shows it
-        assert world.ca.revoked == []
-        assert await world.certificates.get(first.certificate.id) == first
-        assert await world.storage.list(ORDERS) == []
+            await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
+        assert (
+            "request" not in harness.services.activity.attempts.latest_attempts(EXAMPLE)[0]
+        )  # the certificate shows it
+        assert harness.ca.revoked == []
+        assert await harness.certificates.get(first.certificate.id) == first
+        assert await harness.storage.list(ORDERS) == []
 
 
 async def test_failed_revocation_is_retried_regardless_of_later_orders(
@@ -412,16 +416,16 @@ async def test_failed_revocation_is_retried_regardless_of_later_orders(
         if step == "revoke" and down:
             raise IssuerUnavailable("away")
 
-    async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
-        assert (world.ca.revoked, world.issuing.open_orders.pending_revocation_count) == ([], 1)
+    async with open_harness(before=before) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
+        assert (harness.ca.revoked, harness.issuing.open_orders.pending_revocation_count) == ([], 1)
         down = False
-        await world.certificates.update(ALICE, certificate_params(san="www2.example.com"))
+        await harness.certificates.update(ALICE, certificate_params(san="www2.example.com"))
         await trio.sleep(600)
-        await world.issuing.open_orders.revocations.unrevoked.run_once()
-        assert world.ca.revoked == [(first.cert, 4)]
-        assert await world.storage.list(ORDERS) == []
+        await harness.issuing.open_orders.revocations.unrevoked.run_once()
+        assert harness.ca.revoked == [(first.cert, 4)]
+        assert await harness.storage.list(ORDERS) == []
 
 
 @pytest.mark.parametrize("error", [IssuerUnavailable("away"), StorageUnavailable("the account can't be read")])
@@ -432,123 +436,125 @@ async def test_order_record_is_retained_while_the_issuer_is_unavailable(error: E
         if step == "finalize" and failing:
             raise error
 
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         with pytest.raises(type(error)):
-            await world.certificates.request(ALICE, certificate_params())
-        assert len(await world.storage.list(ORDERS)) == 1
+            await harness.certificates.request(ALICE, certificate_params())
+        assert len(await harness.storage.list(ORDERS)) == 1
         failing = False
-        await world.certificates.request(ALICE, certificate_params())
-        assert world.ca.resumed == world.ca.placed
-        assert await world.storage.list(ORDERS) == []
+        await harness.certificates.request(ALICE, certificate_params())
+        assert harness.ca.resumed == harness.ca.placed
+        assert await harness.storage.list(ORDERS) == []
 
 
 async def test_update_of_a_missing_certificate_is_not_found() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(CertificateNotFound):
-            await world.certificates.update(ALICE, certificate_params())
+            await harness.certificates.update(ALICE, certificate_params())
 
 
 async def test_a_named_certificate_may_change_issuer_and_domain() -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params(name="web"))
-        second = await world.certificates.update(ALICE, certificate_params(name="web", domain="example.org"))
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(name="web"))
+        second = await harness.certificates.update(ALICE, certificate_params(name="web", domain="example.org"))
         assert first.certificate.id.key == second.certificate.id.key == "alice/web"
-        assert world.certificates.list(CertificateAccessFilter("alice")) == [second.certificate]
+        assert harness.certificates.list(CertificateAccessFilter("alice")) == [second.certificate]
 
 
 async def test_a_deleted_certificate_is_gone_and_can_be_requested_again() -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        await world.removal.delete(first.certificate.id, revoke=True)
-        assert world.ca.revoked == [(first.cert, None)]
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        await harness.removal.delete(first.certificate.id, revoke=True)
+        assert harness.ca.revoked == [(first.cert, None)]
         with pytest.raises(CertificateNotFound):
-            await world.certificates.get(first.certificate.id)
+            await harness.certificates.get(first.certificate.id)
         with pytest.raises(CertificateNotFound):
-            await world.removal.delete(first.certificate.id, revoke=False)
-        assert world.certificates.list(CertificateAccessFilter("alice")) == []
-        await world.certificates.request(ALICE, certificate_params())
-        assert (await world.storage.get(KEY)).version == 2
+            await harness.removal.delete(first.certificate.id, revoke=False)
+        assert harness.certificates.list(CertificateAccessFilter("alice")) == []
+        await harness.certificates.request(ALICE, certificate_params())
+        assert (await harness.storage.get(KEY)).version == 2
 
 
 @pytest.mark.parametrize("revoke", [False, True])
 async def test_a_deleted_certificate_does_not_come_back_with_the_next_leader(
     revoke: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with open_world(before=_away_from("finalize", 3)) as world:
-        await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.renew(EXAMPLE, "a test")
+    async with open_harness(before=_away_from("finalize", 3)) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.renew(EXAMPLE, "a test")
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
+            await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         with monkeypatch.context() as patch:
-            patch.setattr(world.storage, "purge", _sealed)
+            patch.setattr(harness.storage, "purge", _sealed)
             with pytest.raises(StorageUnavailable):
-                await world.removal.delete(EXAMPLE, revoke=revoke)
-        assert world.certificates.list(CertificateAccessFilter("alice")) != []
-        await world.removal.delete(EXAMPLE, revoke=revoke)
-        assert bool(world.ca.revoked) is revoke
-    assert await _after_a_change_of_leader(world) == []
+                await harness.removal.delete(EXAMPLE, revoke=revoke)
+        assert harness.certificates.list(CertificateAccessFilter("alice")) != []
+        await harness.removal.delete(EXAMPLE, revoke=revoke)
+        assert bool(harness.ca.revoked) is revoke
+    assert await _after_a_change_of_leader(harness) == []
 
 
 async def test_a_dismissed_request_does_not_come_back_with_the_next_leader() -> None:
-    async with open_world(before=_away_from("finalize", 1)) as world:
+    async with open_harness(before=_away_from("finalize", 1)) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
-        await _leave_challenge(world.storage, world.cluster)
-        await world.removal.dismiss_failed_request(EXAMPLE)
-        assert world.cluster.items("challenge/") == []
+            await harness.certificates.request(ALICE, certificate_params())
+        await _leave_challenge(harness.storage, harness.cluster)
+        await harness.removal.dismiss_failed_request(EXAMPLE)
+        assert harness.cluster.items("challenge/") == []
         with pytest.raises(CertificateNotFound):
-            world.certificates.get_attempts(EXAMPLE)
-    assert await _after_a_change_of_leader(world) == []
+            harness.certificates.get_attempts(EXAMPLE)
+    assert await _after_a_change_of_leader(harness) == []
 
 
 async def test_failed_edit_can_be_dismissed_but_a_failed_renewal_cannot() -> None:
-    async with open_world(before=_away_from("finalize", 2)) as world:
-        await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=_away_from("finalize", 2)) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
         for san in ("a.example.com", "b.example.com"):
             with pytest.raises(IssuerUnavailable):
-                await world.certificates.update(ALICE, certificate_params(san=san))
-        await world.removal.dismiss_failed_request(EXAMPLE)
-        assert [attempt["outcome"] for attempt in world.certificates.get_attempts(EXAMPLE)] == ["issued"]
-        assert world.removal.issuing.open_orders.get_record(EXAMPLE) is None
+                await harness.certificates.update(ALICE, certificate_params(san=san))
+        await harness.removal.dismiss_failed_request(EXAMPLE)
+        assert [attempt["outcome"] for attempt in harness.certificates.get_attempts(EXAMPLE)] == ["issued"]
+        assert harness.removal.issuing.open_orders.get_record(EXAMPLE) is None
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.renew_for_caller(ALICE, RenewParams(issuer=EXAMPLE.issuer, domain=EXAMPLE.domain))
+            await harness.certificates.renew_for_caller(
+                ALICE, RenewParams(issuer=EXAMPLE.issuer, domain=EXAMPLE.domain)
+            )
         with pytest.raises(CertificateExists):
-            await world.removal.dismiss_failed_request(EXAMPLE)
+            await harness.removal.dismiss_failed_request(EXAMPLE)
 
 
 async def test_deletion_removes_leftovers_of_an_order_for_other_names() -> None:
-    async with open_world(before=_away_from("finalize", 1)) as world:
+    async with open_harness(before=_away_from("finalize", 1)) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
-        await _leave_challenge(world.storage, world.cluster)
+            await harness.certificates.request(ALICE, certificate_params())
+        await _leave_challenge(harness.storage, harness.cluster)
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
-        assert (len(world.ca.placed), world.cluster.items("challenge/")) == (2, [])
+            await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
+        assert (len(harness.ca.placed), harness.cluster.items("challenge/")) == (2, [])
 
 
 async def test_a_request_can_be_dismissed_before_a_new_leader_has_read_the_record_of_its_order() -> None:
-    async with open_world(before=_away_from("finalize", 1)) as world:
+    async with open_harness(before=_away_from("finalize", 1)) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
-    async with open_world(world.storage, cluster=world.cluster, load=False) as following:
+            await harness.certificates.request(ALICE, certificate_params())
+    async with open_harness(harness.storage, cluster=harness.cluster, load=False) as following:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(following.removal.dismiss_failed_request, EXAMPLE)
             await trio.testing.wait_all_tasks_blocked()
             await following.reconciler.take_over_as_leader()
         assert following.ca.requests == []
         assert following.issuing.attempts.latest_attempts(EXAMPLE) == []
-    assert await world.storage.list(ORDERS) == []
+    assert await harness.storage.list(ORDERS) == []
 
 
 async def test_deletion_removes_a_leftover_order_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         with monkeypatch.context() as patch:
-            patch.setattr(world.storage, "purge", _sealed)
-            await world.certificates.request(ALICE, certificate_params())
-        await world.removal.delete(EXAMPLE, revoke=False)
-    assert await _after_a_change_of_leader(world) == []
+            patch.setattr(harness.storage, "purge", _sealed)
+            await harness.certificates.request(ALICE, certificate_params())
+        await harness.removal.delete(EXAMPLE, revoke=False)
+    assert await _after_a_change_of_leader(harness) == []
 
 
 @pytest.mark.parametrize("error", [IssuerUnavailable("away"), IssuanceFailed("it is not ours")])
@@ -561,15 +567,15 @@ async def test_pending_revocation_from_an_update_survives_deletion(
         if step == "revoke" and failing:
             raise error
 
-    async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
-        await world.removal.delete(EXAMPLE, revoke=False)
+    async with open_harness(before=before) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
+        await harness.removal.delete(EXAMPLE, revoke=False)
         failing = False
         await trio.sleep(3600)
-        await world.issuing.open_orders.revocations.unrevoked.run_once()
-        assert world.ca.revoked == [(first.cert, 4)]
-    assert await _after_a_change_of_leader(world) == []
+        await harness.issuing.open_orders.revocations.unrevoked.run_once()
+        assert harness.ca.revoked == [(first.cert, 4)]
+    assert await _after_a_change_of_leader(harness) == []
 
 
 @pytest.mark.parametrize("answers", [False, True])
@@ -582,58 +588,58 @@ async def test_nothing_is_deleted_when_the_ca_can_not_revoke(
                 await trio.sleep_forever()
             raise IssuerUnavailable("away")
 
-    async with open_world(before=before) as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=before) as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuerUnavailable):
-            await world.removal.delete(stored.certificate.id, revoke=True)
-        assert await world.certificates.get(stored.certificate.id) == stored
+            await harness.removal.delete(stored.certificate.id, revoke=True)
+        assert await harness.certificates.get(stored.certificate.id) == stored
 
 
 async def test_a_secret_that_storage_has_lost_can_still_be_deleted() -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
-        await world.storage.purge(KEY)
-        await world.removal.delete(stored.certificate.id, revoke=True)
-        assert world.certificates.list(CertificateAccessFilter("alice")) == []
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        await harness.storage.purge(KEY)
+        await harness.removal.delete(stored.certificate.id, revoke=True)
+        assert harness.certificates.list(CertificateAccessFilter("alice")) == []
 
 
 async def test_renewal_reports_a_manually_removed_secret() -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
-        await world.storage.purge(KEY)
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        await harness.storage.purge(KEY)
         with capture_logs() as logs, pytest.raises(CertificateNotFound):
-            await world.certificates.renew(stored.certificate.id, "due")
+            await harness.certificates.renew(stored.certificate.id, "due")
         assert [entry["key"] for entry in logs if "no longer in storage" in entry["event"]] == [
             stored.certificate.id.key
         ]
-        assert world.services.activity.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == REMOVED
+        assert harness.services.activity.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == REMOVED
 
 
 async def test_owner_sees_only_own_certificates() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.request(attrs.evolve(ALICE, username="alic"), certificate_params())
-        assert [certificate.owner for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.request(attrs.evolve(ALICE, username="alic"), certificate_params())
+        assert [certificate.owner for certificate in harness.certificates.list(CertificateAccessFilter("alice"))] == [
             "alice"
         ]
 
 
 async def test_public_data_is_cached_and_private_keys_are_always_read_from_storage() -> None:
-    async with open_world() as world:
-        public = await world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
-        secret = await world.certificates.request(ALICE, certificate_params(name="secret"))
-        world.storage.down = StorageUnavailable("sealed")
-        assert await world.certificates.get(public.certificate.id) == public
+    async with open_harness() as harness:
+        public = await harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        secret = await harness.certificates.request(ALICE, certificate_params(name="secret"))
+        harness.storage.down = StorageUnavailable("sealed")
+        assert await harness.certificates.get(public.certificate.id) == public
         with pytest.raises(StorageUnavailable):
-            await world.certificates.get(secret.certificate.id)
+            await harness.certificates.get(secret.certificate.id)
 
 
 async def test_without_storage_nothing_is_issued() -> None:
-    async with open_world() as world:
-        world.storage.down = StorageUnavailable("sealed")
+    async with open_harness() as harness:
+        harness.storage.down = StorageUnavailable("sealed")
         with pytest.raises(StorageUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
-        assert world.ca.issued == {}
+            await harness.certificates.request(ALICE, certificate_params())
+        assert harness.ca.issued == {}
 
 
 async def test_a_certificate_that_storage_refuses_is_neither_lost_nor_ordered_again(
@@ -641,20 +647,20 @@ async def test_a_certificate_that_storage_refuses_is_neither_lost_nor_ordered_ag
 ) -> None:
     async def before(step: str) -> None:
         if step == "download":
-            world.storage.down = StorageUnavailable("sealed")
+            harness.storage.down = StorageUnavailable("sealed")
 
-    async with open_world(before=before, spool=tmp_path) as world:
+    async with open_harness(before=before, spool=tmp_path) as harness:
         for _ in range(2):
             with pytest.raises(StorageUnavailable, match="has been issued, and will be stored"):
-                await world.certificates.request(ALICE, certificate_params())
+                await harness.certificates.request(ALICE, certificate_params())
         copy = tmp_path / "alice/test/example.com.crt"
         assert copy.read_text().count("BEGIN CERTIFICATE") == 2
-        world.storage.down = None
+        harness.storage.down = None
         await trio.sleep(120)
-        assert len(world.ca.placed) == 1
-        assert world.certificates.list(CertificateAccessFilter("alice"))[0].domain == "example.com"
+        assert len(harness.ca.placed) == 1
+        assert harness.certificates.list(CertificateAccessFilter("alice"))[0].domain == "example.com"
         assert not copy.exists()
-        assert await world.storage.list(ORDERS) == []
+        assert await harness.storage.list(ORDERS) == []
 
 
 async def test_a_certificate_that_exceeds_a_limit_of_storage_is_kept_on_disk_and_not_ordered_again(
@@ -662,16 +668,16 @@ async def test_a_certificate_that_exceeds_a_limit_of_storage_is_kept_on_disk_and
 ) -> None:
     async def before(step: str) -> None:
         if step == "download":
-            world.storage.down = RecordTooLarge("it exceeds max_entry_size")
+            harness.storage.down = RecordTooLarge("it exceeds max_entry_size")
 
-    async with open_world(before=before, spool=tmp_path) as world:
+    async with open_harness(before=before, spool=tmp_path) as harness:
         with pytest.raises(RecordTooLarge, match="max_entry_size"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert (tmp_path / "alice/test/example.com.crt").exists()
-        world.storage.down = None
-        await world.certificates.request(ALICE, certificate_params())
-        assert len(world.ca.placed) == 1
-        assert await world.storage.list(ORDERS) == []
+        harness.storage.down = None
+        await harness.certificates.request(ALICE, certificate_params())
+        assert len(harness.ca.placed) == 1
+        assert await harness.storage.list(ORDERS) == []
 
 
 @pytest.mark.parametrize("since", ["nothing", "another order", "damage"])
@@ -687,13 +693,15 @@ async def test_spooled_copy_is_used_only_for_its_own_order(
             raise IssuerUnavailable("away")
 
     storage, ca, csr = MemoryStorage(FixedClock()), MemoryCa(before), csr_for("example.com")
-    async with open_world(storage, ca=ca, spool=tmp_path) as world:
+    async with open_harness(storage, ca=ca, spool=tmp_path) as harness:
         away = "download"
         with pytest.raises(StorageUnavailable):
-            await world.certificates.request(ALICE, certificate_params(csr=csr))
+            await harness.certificates.request(ALICE, certificate_params(csr=csr))
     away, storage.down = "", None
     if later:
-        async with open_world(storage, ca=ca) as other:  # it stores the certificate, and can't remove that node's copy
+        async with open_harness(
+            storage, ca=ca
+        ) as other:  # it stores the certificate, and can't remove that node's copy
             await trio.testing.wait_all_tasks_blocked()
             away = "finalize"
             with pytest.raises(IssuerUnavailable):
@@ -703,9 +711,9 @@ async def test_spooled_copy_is_used_only_for_its_own_order(
         (tmp_path / f"{EXAMPLE.key}.crt").write_text(MemoryCa()._sign(make_request("example.com")))
     request_count = len(ca.requests)
     await _leave_challenge(storage, cluster)
-    async with open_world(storage, ca=ca, spool=tmp_path, cluster=cluster) as world:
+    async with open_harness(storage, ca=ca, spool=tmp_path, cluster=cluster) as harness:
         await trio.testing.wait_all_tasks_blocked()
-        assert world.certificates.get_metadata(EXAMPLE).renewal_count == later
+        assert harness.certificates.get_metadata(EXAMPLE).renewal_count == later
     assert len(ca.requests) - request_count == (since != "nothing")
     assert (_files_in(tmp_path), cluster.items("challenge/")) == ([], [])
 
@@ -714,9 +722,9 @@ async def test_an_issuance_ends_at_its_time_limit(autojump_clock: trio.testing.M
     async def before(step: str) -> None:
         await trio.sleep(100)
 
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         with pytest.raises(IssuanceFailed, match=r"not finished within 240 s \(common.cert_timeout\)"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert 240 <= elapsed() < 241
 
 
@@ -730,9 +738,9 @@ async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
 
     first = None
     with pytest.raises(Killed):  # noqa: PT012 the block is the life of a process
-        async with open_world(storage, before=die) as world:
-            first = world
-            await world.certificates.request(ALICE, certificate_params())
+        async with open_harness(storage, before=die) as harness:
+            first = harness
+            await harness.certificates.request(ALICE, certificate_params())
     assert first is not None
     assert len(await storage.list(ORDERS)) == 1
 
@@ -740,13 +748,13 @@ async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
         await trio.lowlevel.checkpoint()
 
     first.ca._before = live
-    async with open_world(storage, ca=first.ca) as world:
+    async with open_harness(storage, ca=first.ca) as harness:
         with suppress(CertificateExists):  # the request joins the resumed order, or arrives after it has finished
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         await trio.testing.wait_all_tasks_blocked()
-        assert len(world.ca.placed) == 1
-        assert world.ca.resumed == world.ca.placed
-        assert [certificate.domain for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+        assert len(harness.ca.placed) == 1
+        assert harness.ca.resumed == harness.ca.placed
+        assert [certificate.domain for certificate in harness.certificates.list(CertificateAccessFilter("alice"))] == [
             "example.com"
         ]
     assert await storage.list(ORDERS) == []
@@ -756,37 +764,37 @@ async def test_revocation_in_progress_counts_as_pending() -> None:
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "revoke":
-            left.append(world.issuing.open_orders.pending_revocation_count)
+            left.append(harness.issuing.open_orders.pending_revocation_count)
 
     left: list[int] = []
-    async with open_world(before=before) as world:
-        await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
-        assert [*left, world.issuing.open_orders.pending_revocation_count] == [1, 0]
+    async with open_harness(before=before) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
+        assert [*left, harness.issuing.open_orders.pending_revocation_count] == [1, 0]
 
 
 @pytest.mark.parametrize("renewed", [False, True])
 async def test_next_leader_publishes_a_stored_certificate_without_reordering(
     monkeypatch: pytest.MonkeyPatch, renewed: bool
 ) -> None:
-    async with open_world() as world:
-        monkeypatch.setattr(world.storage, "purge", _sealed)
+    async with open_harness() as harness:
+        monkeypatch.setattr(harness.storage, "purge", _sealed)
         if renewed:
-            await world.certificates.request(ALICE, certificate_params())
-        monkeypatch.setattr(world.issuing.store, "publish", lambda _stored: None)
-        order = world.certificates.update if renewed else world.certificates.request
+            await harness.certificates.request(ALICE, certificate_params())
+        monkeypatch.setattr(harness.issuing.store, "publish", lambda _stored: None)
+        order = harness.certificates.update if renewed else harness.certificates.request
         last = await order(ALICE, certificate_params(san="www.example.com", revoke=renewed))
         monkeypatch.undo()
-        assert (len(world.ca.revoked), world.issuing.open_orders.to_revoke) == (renewed, set())
-    async with open_world(world.storage, ca=world.ca, cluster=world.cluster, load=False) as following:
+        assert (len(harness.ca.revoked), harness.issuing.open_orders.to_revoke) == (renewed, set())
+    async with open_harness(harness.storage, ca=harness.ca, cluster=harness.cluster, load=False) as following:
         (left,) = await following.issuing.open_orders.load()
         following.jobs.start_admitting()
         following.state.announce_load_complete(following.cluster.get_latest_stamp())
         same = following.certificates.build_order_work(None, left.certificate)
         assert (await following.certificates.validate_and_run(EXAMPLE, lambda: same)).cert == last.cert
         assert following.certificates.get_metadata(EXAMPLE).serial == last.certificate.serial
-    assert (len(world.ca.placed), world.ca.resumed) == (1 + renewed, [])
-    assert await world.storage.list(ORDERS) == []
+    assert (len(harness.ca.placed), harness.ca.resumed) == (1 + renewed, [])
+    assert await harness.storage.list(ORDERS) == []
 
 
 @pytest.mark.parametrize(
@@ -803,43 +811,43 @@ async def test_an_order_goes_on_after_the_labels_have_changed_and_keeps_them(
     away = True
 
     async def before(step: str) -> None:
-        if away and step == "finalize" and len(world.ca.placed) > 1:
+        if away and step == "finalize" and len(harness.ca.placed) > 1:
             raise IssuerUnavailable("away")
 
     change = certificate_params(san="www.example.com", revoke=True)
-    async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=before) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.update(ALICE, change)
-        await world.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="5-6"))
+            await harness.certificates.update(ALICE, change)
+        await harness.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="5-6"))
         away = False
         if again is not None:
-            await world.certificates.update(ALICE, attrs.evolve(change, **again))
-    async with open_world(world.storage, ca=world.ca) as following:
+            await harness.certificates.update(ALICE, attrs.evolve(change, **again))
+    async with open_harness(harness.storage, ca=harness.ca) as following:
         await trio.testing.wait_all_tasks_blocked()
         (present,) = following.certificates.list(CertificateAccessFilter("alice"))
         assert (present.san, present.labels, present.renewal_days) == ("www.example.com", *facts)
         assert present.serial != first.certificate.serial
-    assert world.ca.revoked == [(first.cert, 4)]
-    assert world.ca.resumed == world.ca.placed[1:]
-    assert await world.storage.list(ORDERS) == []
+    assert harness.ca.revoked == [(first.cert, 4)]
+    assert harness.ca.resumed == harness.ca.placed[1:]
+    assert await harness.storage.list(ORDERS) == []
 
 
 async def test_reads_fail_until_state_is_loaded() -> None:
-    async with open_world(load=False) as world:
+    async with open_harness(load=False) as harness:
         for call in (
-            lambda: world.certificates.request(ALICE, certificate_params()),
-            lambda: world.certificates.get(EXAMPLE),
-            lambda: world.removal.delete(EXAMPLE, revoke=False),
+            lambda: harness.certificates.request(ALICE, certificate_params()),
+            lambda: harness.certificates.get(EXAMPLE),
+            lambda: harness.removal.delete(EXAMPLE, revoke=False),
         ):
             with pytest.raises(StorageUnavailable, match="have not all been read"):
                 await call()
 
 
 async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its_own_key() -> None:
-    async with open_world() as world:
-        with_key = await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.request(ALICE, certificate_params(name="own", csr=csr_for("example.com")))
+    async with open_harness() as harness:
+        with_key = await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.request(ALICE, certificate_params(name="own", csr=csr_for("example.com")))
         signed: list[str] = []
 
         async def revoke(_certificate: str, _reason: int | None = None, *, private_key: str = "", **_: object) -> None:
@@ -847,19 +855,19 @@ async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its
             if not private_key:
                 raise IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized"))
 
-        world.ca.revoke_certificate = revoke  # type: ignore[method-assign, assignment]
-        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.cessationOfOperation)
+        harness.ca.revoke_certificate = revoke  # type: ignore[method-assign, assignment]
+        await harness.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.cessationOfOperation)
         assert signed == ["", with_key.private_key]
         with pytest.raises(IssuanceFailed):
-            await world.removal.delete(CertificateId("alice", name="own"), revoke=True)
+            await harness.removal.delete(CertificateId("alice", name="own"), revoke=True)
 
 
 async def test_order_names_replaced_certificate_if_ca_and_a_name_match() -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params(name="n"))
-        await world.certificates.update(ALICE, certificate_params(name="n", san="www.example.com"))
-        await world.certificates.update(ALICE, certificate_params(name="n", domain="other.example"))
-        await world.certificates.update(
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(name="n"))
+        await harness.certificates.update(ALICE, certificate_params(name="n", san="www.example.com"))
+        await harness.certificates.update(ALICE, certificate_params(name="n", domain="other.example"))
+        await harness.certificates.update(
             ALICE, certificate_params(name="n", domain="other.example", issuer="bare", http_challenge="kvring")
         )
-        assert [request.replaces for request in world.ca.requests] == ["", split_chain(first.cert)[0], "", ""]
+        assert [request.replaces for request in harness.ca.requests] == ["", split_chain(first.cert)[0], "", ""]

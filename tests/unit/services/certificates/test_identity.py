@@ -12,7 +12,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.certificate_store.archive import compute_deletion_id
 from acme_manager.services.certificate_store.shared_names import find_shared_names
-from tests.unit.services.harness import ALICE, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, Harness, certificate_params, open_harness
 
 WWW = CertificateId("alice", name="www")
 BLOG = attrs.evolve(ALICE, domains=("blog.example",), limits_reading=True)
@@ -20,23 +20,23 @@ BEFORE_ARCHIVE = formats.CERTIFICATE_ARCHIVE - 1
 BEFORE_UIDS = formats.OBJECT_IDENTITIES - 1
 
 
-def use_format(world: World, data_format: int) -> None:
-    world.cluster.get_data_format = lambda: data_format
+def use_format(harness: Harness, data_format: int) -> None:
+    harness.cluster.get_data_format = lambda: data_format
 
 
-async def create_and_renew(world: World, domain: str) -> list[StoredCertificate]:
-    first = await world.certificates.request(ALICE, certificate_params(name="www", domain=domain))
-    return [first, await world.certificates.renew(WWW, "a test")]
+async def create_and_renew(harness: Harness, domain: str) -> list[StoredCertificate]:
+    first = await harness.certificates.request(ALICE, certificate_params(name="www", domain=domain))
+    return [first, await harness.certificates.renew(WWW, "a test")]
 
 
-async def create_deleted(world: World, domain: str) -> list[StoredCertificate]:
-    versions = await create_and_renew(world, domain)
-    await world.removal.delete(WWW, revoke=False)
+async def create_deleted(harness: Harness, domain: str) -> list[StoredCertificate]:
+    versions = await create_and_renew(harness, domain)
+    await harness.removal.delete(WWW, revoke=False)
     return versions
 
 
-def assert_revoked(world: World, versions: list[StoredCertificate]) -> None:
-    assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in versions}
+def assert_revoked(harness: Harness, versions: list[StoredCertificate]) -> None:
+    assert {cert for cert, _ in harness.ca.revoked} == {stored.cert for stored in versions}
 
 
 @pytest.mark.parametrize("is_deleted_first", [False, True])
@@ -50,65 +50,65 @@ def assert_revoked(world: World, versions: list[StoredCertificate]) -> None:
     ],
 )
 async def test_successor_neither_lists_nor_revokes_a_hidden_certificate(deleted_in, created_in, is_deleted_first):
-    async with open_world() as world:
-        use_format(world, deleted_in)
-        await create_deleted(world, "checkout.example")
-        use_format(world, created_in)
-        own = await create_and_renew(world, "blog.example")
+    async with open_harness() as harness:
+        use_format(harness, deleted_in)
+        await create_deleted(harness, "checkout.example")
+        use_format(harness, created_in)
+        own = await create_and_renew(harness, "blog.example")
         assert bool(own[0].certificate.uid) == (created_in == formats.NEWEST)
-        use_format(world, formats.NEWEST)
-        listed = await world.certificates.list_versions(WWW)
+        use_format(harness, formats.NEWEST)
+        listed = await harness.certificates.list_versions(WWW)
         assert {version.serial for version in listed} == {stored.certificate.serial for stored in own}
-        assert len(world.certificates.get_visible_attempts(WWW, BLOG.read_access)) == len(own)
-        await world.removal.revoke_replaced_versions(WWW, BLOG)
-        assert_revoked(world, own[:1])
+        assert len(harness.certificates.get_visible_attempts(WWW, BLOG.read_access)) == len(own)
+        await harness.removal.revoke_replaced_versions(WWW, BLOG)
+        assert_revoked(harness, own[:1])
         if is_deleted_first:
-            await world.removal.delete(WWW, revoke=False)
-        await world.removal.delete(WWW, revoke=True, reason=RevocationReason.keyCompromise, caller=BLOG)
-        assert_revoked(world, own)
-        assert not await world.certificates.list_valid_versions(WWW)
+            await harness.removal.delete(WWW, revoke=False)
+        await harness.removal.delete(WWW, revoke=True, reason=RevocationReason.keyCompromise, caller=BLOG)
+        assert_revoked(harness, own)
+        assert not await harness.certificates.list_valid_versions(WWW)
 
 
 @pytest.mark.parametrize("data_format", [BEFORE_UIDS, formats.NEWEST])
 async def test_deleted_certificate_is_revoked_by_its_deletion_id(data_format):
-    async with open_world() as world:
-        use_format(world, data_format)
-        deleted = await create_deleted(world, "checkout.example")
-        await create_and_renew(world, "blog.example")
+    async with open_harness() as harness:
+        use_format(harness, data_format)
+        deleted = await create_deleted(harness, "checkout.example")
+        await create_and_renew(harness, "blog.example")
         deletion_id = compute_deletion_id(deleted[-1].certificate)
         with pytest.raises(CertificateNotFound):
-            await world.removal.revoke_deleted(WWW, deletion_id, BLOG, None)
-        await world.removal.revoke_deleted(WWW, deletion_id, ALICE, None)
-        assert_revoked(world, deleted)
-        assert len(await world.certificates.list_valid_versions(WWW)) == 2
+            await harness.removal.revoke_deleted(WWW, deletion_id, BLOG, None)
+        await harness.removal.revoke_deleted(WWW, deletion_id, ALICE, None)
+        assert_revoked(harness, deleted)
+        assert len(await harness.certificates.list_valid_versions(WWW)) == 2
 
 
 async def test_key_compromise_includes_the_certificate_that_was_replaced():
-    async with open_world() as world:
-        versions = await create_deleted(world, "blog.example") + await create_and_renew(world, "blog.example")
-        await world.removal.delete(WWW, revoke=True, reason=RevocationReason.keyCompromise)
-        assert_revoked(world, versions)
+    async with open_harness() as harness:
+        versions = await create_deleted(harness, "blog.example") + await create_and_renew(harness, "blog.example")
+        await harness.removal.delete(WWW, revoke=True, reason=RevocationReason.keyCompromise)
+        assert_revoked(harness, versions)
 
 
 async def test_old_certificates_with_one_id_get_different_uids_and_keep_their_versions():
-    async with open_world() as world:
-        use_format(world, BEFORE_UIDS)
-        deleted = await create_deleted(world, "blog.example")
-        successor = (await create_and_renew(world, "blog.example"))[-1].certificate
-        use_format(world, formats.NEWEST)
-        moves = world.services.certificate_moves
+    async with open_harness() as harness:
+        use_format(harness, BEFORE_UIDS)
+        deleted = await create_deleted(harness, "blog.example")
+        successor = (await create_and_renew(harness, "blog.example"))[-1].certificate
+        use_format(harness, formats.NEWEST)
+        moves = harness.services.certificate_moves
         renamed = await moves.move(successor, replace(successor, name="new"), preview=False)
-        restored = await world.services.certificates.restoration.restore(WWW, ALICE)
+        restored = await harness.services.certificates.restoration.restore(WWW, ALICE)
         assert successor.ref.uid == renamed.ref.uid != restored.certificate.ref.uid
-        assert len(await world.certificates.list_valid_versions(renamed.id)) == 2
-        await world.removal.delete(WWW, revoke=True)
-        assert_revoked(world, deleted)
+        assert len(await harness.certificates.list_valid_versions(renamed.id)) == 2
+        await harness.removal.delete(WWW, revoke=True)
+        assert_revoked(harness, deleted)
 
 
 @pytest.mark.parametrize("data_format", [BEFORE_UIDS, formats.NEWEST])
 async def test_transferred_certificate_shares_no_name_with_itself(data_format):
-    async with open_world() as world:
-        use_format(world, data_format)
-        issued = (await world.certificates.request(ALICE, certificate_params())).certificate
-        moved = await world.services.certificate_moves.move(issued, replace(issued, owner="bob"), preview=False)
-        assert not await find_shared_names(world.state, [issued, moved])
+    async with open_harness() as harness:
+        use_format(harness, data_format)
+        issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
+        moved = await harness.services.certificate_moves.move(issued, replace(issued, owner="bob"), preview=False)
+        assert not await find_shared_names(harness.state, [issued, moved])

@@ -30,7 +30,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, NOW, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ORDERS, DELETIONS = "certificates/.acme-manager/orders", "certificates/.acme-manager/deletions"
@@ -46,45 +46,47 @@ def beside(node: SingleNode) -> SingleNode:
 async def test_label_edit_at_the_start_of_a_renewal_is_preserved(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with open_world() as world, trio.open_nursery() as nursery:
-        await world.certificates.request(ALICE, certificate_params(labels="env=test"))
-        get, going_on, calls = world.storage.get, trio.Event(), itertools.count()
+    async with open_harness() as harness, trio.open_nursery() as nursery:
+        await harness.certificates.request(ALICE, certificate_params(labels="env=test"))
+        get, going_on, calls = harness.storage.get, trio.Event(), itertools.count()
 
         async def slow(*args: object) -> object:
             if next(calls) == 0:
                 await going_on.wait()
             return await get(*args)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(world.storage, "get", slow)
-        nursery.start_soon(world.certificates.renew, EXAMPLE, "a test")
+        monkeypatch.setattr(harness.storage, "get", slow)
+        nursery.start_soon(harness.certificates.renew, EXAMPLE, "a test")
         await trio.testing.wait_all_tasks_blocked()
-        await world.certificates.update(ALICE, certificate_params(labels="env=prod"))
+        await harness.certificates.update(ALICE, certificate_params(labels="env=prod"))
         going_on.set()
-        await world.certificates.wait_for_order(EXAMPLE)
-        metadata = world.certificates.get_metadata(EXAMPLE)
+        await harness.certificates.wait_for_order(EXAMPLE)
+        metadata = harness.certificates.get_metadata(EXAMPLE)
         assert (metadata.labels, metadata.renewal_count) == ("env=prod", 1)
 
 
 @pytest.mark.parametrize(("requested", "expected"), [("v=3", "v=3"), ("v=1", "v=2")])
 async def test_update_on_a_stale_leader_changes_only_the_given_labels(requested: str, expected: str) -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(labels="v=1"))
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(labels="v=1"))
         key = f"certificates/{EXAMPLE.key}"
-        there = await world.storage.get(key)
-        await world.storage.put(key, {**(there.value or {}), "labels": "v=2"}, expected=there.version)  # by the former
-        await world.certificates.update(ALICE, certificate_params(labels=requested, san="www.example.com"))
-        stored = (await world.storage.get(key)).value or {}
+        there = await harness.storage.get(key)
+        await harness.storage.put(
+            key, {**(there.value or {}), "labels": "v=2"}, expected=there.version
+        )  # by the former
+        await harness.certificates.update(ALICE, certificate_params(labels=requested, san="www.example.com"))
+        stored = (await harness.storage.get(key)).value or {}
         assert (stored["labels"], stored["san"]) == (expected, "www.example.com")
 
 
 @asynccontextmanager
 async def taken_over(
-    before: World, published: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[World]:
+    before: Harness, published: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Harness]:
     """Run the next leader, which has only the last leader's published state and has not reconciled with storage yet."""
     cluster = SingleNode("other")
     cluster._entries = published
-    async with open_world(before.storage, ca=before.ca, cluster=cluster, load=False) as following:
+    async with open_harness(before.storage, ca=before.ca, cluster=cluster, load=False) as following:
         following.state.loaded.set()
 
         async def never_finish(*_: object) -> None:
@@ -100,26 +102,26 @@ async def test_stored_but_unpublished_certificate_is_not_ordered_again(
     monkeypatch: pytest.MonkeyPatch, has_state: bool
 ) -> None:
     first, second = (csr_for("example.com") for _ in range(2))
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(csr=first))
-        published = dict(world.cluster._entries) if has_state else {}
-        await world.certificates.update(ALICE, certificate_params(csr=second))
-    async with taken_over(world, published, monkeypatch) as following:
-        orders = len(world.ca.placed)
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(csr=first))
+        published = dict(harness.cluster._entries) if has_state else {}
+        await harness.certificates.update(ALICE, certificate_params(csr=second))
+    async with taken_over(harness, published, monkeypatch) as following:
+        orders = len(harness.ca.placed)
         with pytest.raises(CertificateExists):
             await following.certificates.request(ALICE, certificate_params(csr=second))
         updated = await following.certificates.update(ALICE, certificate_params(csr=second, labels="env=prod"))
-        assert (updated.certificate.labels, len(world.ca.placed)) == ("env=prod", orders)
+        assert (updated.certificate.labels, len(harness.ca.placed)) == ("env=prod", orders)
 
 
 async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_successor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        published = dict(world.cluster._entries)
-        second = await world.certificates.renew(EXAMPLE, "a test")
-    async with taken_over(world, published, monkeypatch) as following:
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        published = dict(harness.cluster._entries)
+        second = await harness.certificates.renew(EXAMPLE, "a test")
+    async with taken_over(harness, published, monkeypatch) as following:
         (match,) = await following.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         await following.removal.revoke_version(match, None, key_compromised=False)
         assert following.certificates.get_metadata(EXAMPLE).serial == second.certificate.serial
@@ -127,24 +129,24 @@ async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_succe
 
 
 async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        published = dict(world.cluster._entries)
-        await world.removal.delete(EXAMPLE, revoke=False)
-    async with taken_over(world, published, monkeypatch) as following:
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        published = dict(harness.cluster._entries)
+        await harness.removal.delete(EXAMPLE, revoke=False)
+    async with taken_over(harness, published, monkeypatch) as following:
         restored = await following.services.certificates.restoration.restore(EXAMPLE, ALICE)
         assert restored.certificate.serial == first.certificate.serial
 
 
 @pytest.mark.parametrize("stored", [True, False])
 async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytest.MonkeyPatch, stored: bool) -> None:
-    async with open_world() as world:
-        before = dict(world.cluster._entries)
-        await world.certificates.request(ALICE, certificate_params())
-        published = before if stored else dict(world.cluster._entries)
+    async with open_harness() as harness:
+        before = dict(harness.cluster._entries)
+        await harness.certificates.request(ALICE, certificate_params())
+        published = before if stored else dict(harness.cluster._entries)
         if not stored:
-            await world.removal.delete(EXAMPLE, revoke=True)
-    async with taken_over(world, published, monkeypatch) as following:
+            await harness.removal.delete(EXAMPLE, revoke=True)
+    async with taken_over(harness, published, monkeypatch) as following:
         with nullcontext() if stored else pytest.raises(CertificateNotFound):
             await following.removal.delete(EXAMPLE, revoke=True, wait=False)
         await following.certificates.wait_for_order(EXAMPLE)
@@ -157,21 +159,21 @@ async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytes
 async def test_new_leader_keeps_a_certificate_ordered_after_an_unconfirmed_deletion(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        delete, published = world.storage.delete, dict[str, bytes]()
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        delete, published = harness.storage.delete, dict[str, bytes]()
 
         async def delete_and_capture_state(key: str) -> None:
-            published.update(world.cluster._entries)
+            published.update(harness.cluster._entries)
             await delete(key)
 
-        monkeypatch.setattr(world.storage, "delete", delete_and_capture_state)
-        await world.removal.delete(EXAMPLE, revoke=True)
-        second = await world.certificates.request(ALICE, certificate_params())
-    async with taken_over(world, published, monkeypatch) as following:
+        monkeypatch.setattr(harness.storage, "delete", delete_and_capture_state)
+        await harness.removal.delete(EXAMPLE, revoke=True)
+        second = await harness.certificates.request(ALICE, certificate_params())
+    async with taken_over(harness, published, monkeypatch) as following:
         await trio.testing.wait_all_tasks_blocked()
         stored, _ = await following.issuing.store.read_version(EXAMPLE)
-        assert (stored and stored.certificate.serial, len(world.ca.revoked)) == (second.certificate.serial, 1)
+        assert (stored and stored.certificate.serial, len(harness.ca.revoked)) == (second.certificate.serial, 1)
 
 
 async def test_suspended_leader_does_not_touch_the_next_leaders_order(autojump_clock: object) -> None:
@@ -187,13 +189,13 @@ async def test_suspended_leader_does_not_touch_the_next_leaders_order(autojump_c
             await trio.sleep_forever()
 
     following = beside(former)
-    async with open_world(storage, ca=MemoryCa(sleeps), cluster=former) as old:
+    async with open_harness(storage, ca=MemoryCa(sleeps), cluster=former) as old:
         await old.certificates.begin_request(ALICE, certificate_params())
         await held.wait()  # it has confirmed that it leads
         former.leading = False
         ca = MemoryCa(hangs)
         ca._numbers = itertools.count(7)
-        async with open_world(storage, ca=ca, cluster=following) as new:
+        async with open_harness(storage, ca=ca, cluster=following) as new:
             await new.certificates.begin_request(ALICE, certificate_params())
             await trio.testing.wait_all_tasks_blocked()
             (challenge,) = following.items("challenge/")
@@ -204,20 +206,20 @@ async def test_suspended_leader_does_not_touch_the_next_leaders_order(autojump_c
             assert list(following.items("challenge/")) == [challenge]
             following.leading = False
     third = beside(following)
-    async with open_world(storage, ca=MemoryCa(), cluster=third) as world:
-        await world.certificates.wait_for_order(EXAMPLE)
+    async with open_harness(storage, ca=MemoryCa(), cluster=third) as harness:
+        await harness.certificates.wait_for_order(EXAMPLE)
         assert (list(third.items("challenge/")), await storage.list(ORDERS)) == ([], [])
-        assert world.certificates.get_metadata(EXAMPLE).serial
+        assert harness.certificates.get_metadata(EXAMPLE).serial
 
 
 async def test_queued_order_is_not_placed_after_leadership_is_lost() -> None:
     ca = MemoryCa()
     ca.slots = trio.CapacityLimiter(1)
-    async with open_world(ca=ca) as world:
+    async with open_harness(ca=ca) as harness:
         async with ca.slots:
-            await world.certificates.begin_request(ALICE, certificate_params())
+            await harness.certificates.begin_request(ALICE, certificate_params())
             await trio.testing.wait_all_tasks_blocked()
-            world.cluster.leading = False
+            harness.cluster.leading = False
         await trio.testing.wait_all_tasks_blocked()
     assert ca.requests == []
 
@@ -235,12 +237,12 @@ async def test_an_order_that_the_ca_has_refused_is_not_left_to_the_next_leader(
         await purge(key)
 
     begun = trio.Event()
-    async with open_world(before=refuse) as world:
-        purge = world.storage.purge
-        monkeypatch.setattr(world.storage, "purge", slowly)
-        await world.certificates.begin_request(ALICE, certificate_params())
+    async with open_harness(before=refuse) as harness:
+        purge = harness.storage.purge
+        monkeypatch.setattr(harness.storage, "purge", slowly)
+        await harness.certificates.begin_request(ALICE, certificate_params())
         await begun.wait()
-    assert await world.storage.list(ORDERS) == []
+    assert await harness.storage.list(ORDERS) == []
 
 
 @pytest.mark.parametrize("error", [NotLeader("the lease is over"), NoQuorum("cut off"), IssuerUnavailable("away")])
@@ -249,10 +251,10 @@ async def test_order_the_leader_cannot_continue_is_left_to_the_next_leader(error
         if step == "validate":
             raise error
 
-    async with open_world(before=lose) as world:
+    async with open_harness(before=lose) as harness:
         with pytest.raises(type(error)):
-            await world.certificates.request(ALICE, certificate_params())
-        assert len(await world.storage.list(ORDERS)) == 1
+            await harness.certificates.request(ALICE, certificate_params())
+        assert len(await harness.storage.list(ORDERS)) == 1
 
 
 @pytest.mark.parametrize("others", [True, False])
@@ -263,21 +265,21 @@ async def test_started_deletion_is_finished_by_any_next_leader(
     async def hang(*_: object, **__: object) -> None:
         await trio.sleep_forever()
 
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
         with monkeypatch.context() as patch:
             patch.setattr(
-                *((world.storage, "destroy_versions") if ca_responded else (world.ca, "revoke_certificate")), hang
+                *((harness.storage, "destroy_versions") if ca_responded else (harness.ca, "revoke_certificate")), hang
             )
-            await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
+            await harness.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
             await trio.testing.wait_all_tasks_blocked()
-            world.cluster.leading = False
-    cluster = beside(world.cluster) if others else SingleNode()
-    async with open_world(world.storage, ca=world.ca, cluster=cluster) as following:
+            harness.cluster.leading = False
+    cluster = beside(harness.cluster) if others else SingleNode()
+    async with open_harness(harness.storage, ca=harness.ca, cluster=cluster) as following:
         await following.certificates.wait_for_order(EXAMPLE)
-        assert {reason for _, reason in world.ca.revoked} == {RevocationReason.keyCompromise}
+        assert {reason for _, reason in harness.ca.revoked} == {RevocationReason.keyCompromise}
         assert following.certificates.list(ALL_CERTIFICATES) == []
-        assert await world.storage.list(DELETIONS) == []
+        assert await harness.storage.list(DELETIONS) == []
 
 
 async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -> None:
@@ -285,11 +287,11 @@ async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -
         if step == "revoke":
             raise IssuanceFailed("unknown certificate")
 
-    async with open_world(before=refuse) as world:
-        await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=refuse) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuanceFailed):
-            await world.removal.delete(EXAMPLE, revoke=True)
-    async with open_world(world.storage) as following:
+            await harness.removal.delete(EXAMPLE, revoke=True)
+    async with open_harness(harness.storage) as following:
         await following.certificates.wait_for_order(EXAMPLE)
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
 
@@ -301,8 +303,8 @@ async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_cl
         if away and step == "revoke":
             raise IssuerUnavailable("away")
 
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         key = f"{DELETIONS}/{EXAMPLE.key}"
         note = {
             "certificate": EXAMPLE.key,
@@ -310,16 +312,18 @@ async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_cl
             "reason": None,
             "at": to_unix_milliseconds(NOW),
         }
-        await world.storage.put(key, note, expected=0)
+        await harness.storage.put(key, note, expected=0)
         copy = MemoryStorage(FixedClock())
         for path in (key, f"certificates/{EXAMPLE.key}"):
-            await copy.put(path, (await world.storage.get(path)).value or {}, expected=0)
-        await world.certificates.renew(EXAMPLE, "a test")
-    async with open_world(world.storage) as following:
+            await copy.put(path, (await harness.storage.get(path)).value or {}, expected=0)
+        await harness.certificates.renew(EXAMPLE, "a test")
+    async with open_harness(harness.storage) as following:
         await following.certificates.wait_for_order(EXAMPLE)
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
-        assert await world.storage.list(DELETIONS) == []
-    async with open_world(copy, before=before) as following:  # it is the current certificate, but the CA is unavailable
+        assert await harness.storage.list(DELETIONS) == []
+    async with open_harness(
+        copy, before=before
+    ) as following:  # it is the current certificate, but the CA is unavailable
         await trio.sleep(600)
         assert len(following.certificates.list(ALL_CERTIFICATES)) == 1
         away = False
@@ -329,34 +333,34 @@ async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_cl
 
 async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader() -> None:
     async def fail(step: str) -> None:
-        if step == "revoke" and not world.ca.revoked:
-            world.storage.down = StorageUnavailable("away")
+        if step == "revoke" and not harness.ca.revoked:
+            harness.storage.down = StorageUnavailable("away")
 
-    async with open_world(before=fail) as world:
-        await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=fail) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(StorageUnavailable):
-            await world.removal.delete(EXAMPLE, revoke=True)
-        world.storage.down = None
-        await world.removal.finish_pending_deletions()
-        await world.certificates.wait_for_order(EXAMPLE)
-        assert world.certificates.list(ALL_CERTIFICATES) == []
-        assert await world.storage.list(DELETIONS) == []
+            await harness.removal.delete(EXAMPLE, revoke=True)
+        harness.storage.down = None
+        await harness.removal.finish_pending_deletions()
+        await harness.certificates.wait_for_order(EXAMPLE)
+        assert harness.certificates.list(ALL_CERTIFICATES) == []
+        assert await harness.storage.list(DELETIONS) == []
 
 
 async def test_revocation_does_not_delete_a_concurrently_issued_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
-        versions = world.storage.list_versions
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        (match,) = await harness.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+        versions = harness.storage.list_versions
 
         async def renewed(key: str) -> object:
-            monkeypatch.setattr(world.storage, "list_versions", versions)
-            await world.certificates.renew(EXAMPLE, "a test")
+            monkeypatch.setattr(harness.storage, "list_versions", versions)
+            await harness.certificates.renew(EXAMPLE, "a test")
             return await versions(key)
 
-        monkeypatch.setattr(world.storage, "list_versions", renewed)
-        await world.removal.revoke_version(match, None, key_compromised=False)
-        assert (world.certificates.get_metadata(EXAMPLE).renewal_count, len(world.ca.revoked)) == (1, 1)
+        monkeypatch.setattr(harness.storage, "list_versions", renewed)
+        await harness.removal.revoke_version(match, None, key_compromised=False)
+        assert (harness.certificates.get_metadata(EXAMPLE).renewal_count, len(harness.ca.revoked)) == (1, 1)
 
 
 async def test_certificate_revoked_while_its_order_finishes_is_deleted(
@@ -366,32 +370,32 @@ async def test_certificate_revoked_while_its_order_finishes_is_deleted(
         await trio.sleep(1)
         await purge(key)
 
-    async with open_world() as world:
-        purge = world.storage.purge
-        monkeypatch.setattr(world.storage, "purge", slowly)
-        await world.certificates.begin_request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        purge = harness.storage.purge
+        monkeypatch.setattr(harness.storage, "purge", slowly)
+        await harness.certificates.begin_request(ALICE, certificate_params())
         await trio.sleep(0.5)
-        (match,) = await world.removal.revocations.find_by_serial(
-            world.certificates.get_metadata(EXAMPLE).serial, [EXAMPLE]
+        (match,) = await harness.removal.revocations.find_by_serial(
+            harness.certificates.get_metadata(EXAMPLE).serial, [EXAMPLE]
         )
-        await world.removal.revoke_version(match, None, key_compromised=False)
-        assert world.certificates.list(ALL_CERTIFICATES) == []
+        await harness.removal.revoke_version(match, None, key_compromised=False)
+        assert harness.certificates.list(ALL_CERTIFICATES) == []
 
 
 @pytest.mark.parametrize("key_compromised", [True, False])
 async def test_revoked_certificate_is_not_served_after_storage_recovers(key_compromised: bool) -> None:
     async def fail(step: str) -> None:
-        if step == "revoke" and not world.ca.revoked:
-            world.storage.down = StorageUnavailable("away")
+        if step == "revoke" and not harness.ca.revoked:
+            harness.storage.down = StorageUnavailable("away")
 
-    async with open_world(before=fail) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
-        (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+    async with open_harness(before=fail) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
+        (match,) = await harness.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         with pytest.raises(StorageUnavailable):
-            await world.removal.revoke_version(match, None, key_compromised=key_compromised)
-        world.storage.down = None
-        await world.removal.finish_pending_revocations()
-        assert [bool(certificate.revoked_at) for certificate in world.certificates.list(ALL_CERTIFICATES)] == [
+            await harness.removal.revoke_version(match, None, key_compromised=key_compromised)
+        harness.storage.down = None
+        await harness.removal.finish_pending_revocations()
+        assert [bool(certificate.revoked_at) for certificate in harness.certificates.list(ALL_CERTIFICATES)] == [
             True
         ] * key_compromised
 
@@ -405,10 +409,10 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
             raise IssuerUnavailable("away")
 
     away = True
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         made, notes = (
-            (await world.certificates.request(ALICE, certificate_params())).certificate,
-            world.removal.pending_serial_revocations,
+            (await harness.certificates.request(ALICE, certificate_params())).certificate,
+            harness.removal.pending_serial_revocations,
         )
         note = {
             "serial": made.serial,
@@ -419,9 +423,9 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
         await notes.edit(
             f"{EXAMPLE.key}/{made.serial}", lambda _: PendingSerialRevocation(certificate=EXAMPLE.key, **note)
         )
-        await world.removal.finish_pending_revocations()
+        await harness.removal.finish_pending_revocations()
         assert len(await notes.stored.read_all_or_skip()) == expects_revocation
         away = False
-        await world.removal.finish_pending_revocations()
-        assert (await notes.stored.read_all_or_skip(), len(world.ca.revoked)) == ({}, expects_revocation)
-        assert bool(world.certificates.get_metadata(EXAMPLE).revoked_at) is expects_revocation
+        await harness.removal.finish_pending_revocations()
+        assert (await notes.stored.read_all_or_skip(), len(harness.ca.revoked)) == ({}, expects_revocation)
+        assert bool(harness.certificates.get_metadata(EXAMPLE).revoked_at) is expects_revocation

@@ -8,7 +8,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.harness import certificate_params, open_world
+from tests.unit.services.harness import certificate_params, open_harness
 
 HOUR = 3600.0
 
@@ -25,13 +25,13 @@ async def test_refused_server_certificate_is_retried_within_ca_rate_limits(
                 "refused", AcmeProblemDocument(type="urn:ietf:params:acme:error:connection", detail="refused")
             )
 
-    async with open_world() as world:
+    async with open_harness() as harness:
         own = ManagedServerCertificate(
             purpose="API",
-            state=world.state,
-            settings=world.services.settings,
+            state=harness.state,
+            settings=harness.services.settings,
             certificates=Refusing(),
-            preflight=world.services.preflight,
+            preflight=harness.services.preflight,
             desired_params=lambda: certificate_params(domain="acme.example.com", issuer="test", name="API"),
             install=trio.lowlevel.checkpoint,
         )
@@ -51,16 +51,16 @@ async def test_refused_server_certificate_is_retried_within_ca_rate_limits(
 async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
     autojump_clock: MockClock,
 ) -> None:
-    async with open_world(fallback={"second": (second := MemoryCa())}) as world:
+    async with open_harness(fallback={"second": (second := MemoryCa())}) as harness:
         # No approver is available.
-        await world.services.access.teams.save_team("security", Team(guards=("*.example.com",)))
-        settings = world.services.settings
+        await harness.services.access.teams.save_team("security", Team(guards=("*.example.com",)))
+        settings = harness.services.settings
         own = ManagedServerCertificate(
             purpose="API",
-            state=world.state,
+            state=harness.state,
             settings=settings,
-            certificates=world.certificates,
-            preflight=world.services.preflight,
+            certificates=harness.certificates,
+            preflight=harness.services.preflight,
             desired_params=lambda: certificate_params(domain="acme.example.com", issuer="", name="API"),
             install=trio.lowlevel.checkpoint,
         )
@@ -70,4 +70,4 @@ async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
             )
             with trio.move_on_after(HOUR):
                 await own.run_order_loop()
-        assert (len(world.ca.placed), len(second.placed)) == (1, 0)
+        assert (len(harness.ca.placed), len(second.placed)) == (1, 0)

@@ -9,7 +9,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.preflight.validation import check_certificate_name, check_spiffe_ids
-from tests.unit.services.harness import ALICE, certificate_params, open_world, preflight
+from tests.unit.services.harness import ALICE, certificate_params, open_harness, preflight
 
 FIRST = "spiffe://example.com/a"
 SECOND = "spiffe://example.com/b"
@@ -17,9 +17,9 @@ SECOND = "spiffe://example.com/b"
 
 @pytest.mark.parametrize("names", [{"san": f"{FIRST},{SECOND}"}, {"domain": FIRST, "san": SECOND}])
 async def test_request_with_two_ids_is_refused(names):
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest, match="2 SPIFFE IDs"):
-            await world.certificates.request(ALICE, certificate_params(**names))
+            await harness.certificates.request(ALICE, certificate_params(**names))
 
 
 def test_stored_certificate_keeps_its_two_ids_but_gets_no_third():
@@ -42,12 +42,12 @@ def test_stored_certificate_keeps_its_two_ids_but_gets_no_third():
 async def test_id_that_cannot_be_stored_is_rejected_by_preflight_and_before_a_job_starts(owner, fields, field):
     caller = attrs.evolve(ALICE, username=owner)
     params = certificate_params(**fields)
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest) as raised:
-            await world.certificates.begin_request(caller, params)
+            await harness.certificates.begin_request(caller, params)
         (error,) = raised.value.validation_errors
         assert error.where == field
-        results = await preflight(world).check_request(caller, params)
+        results = await preflight(harness).check_request(caller, params)
         assert [result.detail for result in results if result.check == "request" and not result.ok] == [error.message]
 
 

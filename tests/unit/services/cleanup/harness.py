@@ -17,7 +17,7 @@ from acme_manager.services.activity.usage_gap import USAGE_START
 from acme_manager.services.certificates.cleanup import ScannedSecret, StorageCleanup
 from tests.fakes import secrets
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import NOW, MovableClock, World, open_world
+from tests.unit.services.harness import NOW, Harness, MovableClock, open_harness
 
 WEB = "certificates/alice/test/www.example.com"
 
@@ -31,18 +31,18 @@ async def put(storage: MemoryStorage, key: str, *values: dict[str, Any]) -> None
 
 @attrs.frozen
 class Cleaning:
-    world: World
+    harness: Harness
     cleanup: StorageCleanup
     clock: MovableClock
 
     @property
     def storage(self) -> MemoryStorage:
-        return self.world.storage
+        return self.harness.storage
 
     @property
     def revoked(self) -> list[str]:
         """The serials that the CA has revoked, in order."""
-        return [parse_leaf_certificate(cert).serial for cert, _ in self.world.ca.revoked]
+        return [parse_leaf_certificate(cert).serial for cert, _ in self.harness.ca.revoked]
 
     async def preview(self) -> list[tuple[str, int, CleanupAction]]:
         """Return the actions that a cleanup run would take."""
@@ -65,15 +65,15 @@ class Cleaning:
 
     def counted(self, action: str) -> float:
         """Return the value of the action's counter."""
-        return self.world.registry.get_sample_value("acme_manager_cleanup_actions_total", {"action": action}) or 0
+        return self.harness.registry.get_sample_value("acme_manager_cleanup_actions_total", {"action": action}) or 0
 
 
 @asynccontextmanager
 async def open_cleaning(
-    storage: MemoryStorage | None = None, *, last_version: bool = False, **world: Any
+    storage: MemoryStorage | None = None, *, last_version: bool = False, **harness: Any
 ) -> AsyncIterator[Cleaning]:
     clock = MovableClock()
     flags = Flags(cleanup=True, cleanup_cert_revoke_last_version=last_version)
-    async with open_world(storage or MemoryStorage(clock), clock=clock, flags=flags, **world) as opened:
+    async with open_harness(storage or MemoryStorage(clock), clock=clock, flags=flags, **harness) as opened:
         opened.base.collections.open(USAGE_START).table.put("", 0)  # no download of the samples is lost
         yield Cleaning(opened, opened.services.cleanup, clock)

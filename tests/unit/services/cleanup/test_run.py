@@ -38,9 +38,9 @@ async def test_two_cycles_destroy_expired_and_revoke_expiring_versions() -> None
         await cleaning.cleanup.run_once()
         assert (cleaning.revoked, await cleaning.destroyed()) == ([old["serial"]], [1, 2])
         assert (await cleaning.storage.get(WEB)).value is not None
-        assert cleaning.world.state.certificates.get("alice/test/www.example.com") is not None
+        assert cleaning.harness.state.certificates.get("alice/test/www.example.com") is not None
         assert [cleaning.counted(action) for action in ("revoke", "destroy", "purge", "failed")] == [1, 2, 0, 0]
-        assert cleaning.world.ca.revoked == [(old["cert"], 4)]
+        assert cleaning.harness.ca.revoked == [(old["cert"], 4)]
 
 
 async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
@@ -48,7 +48,7 @@ async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
     probe = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
     current = InstalledCertificate(issuer="test", domain="www.example.com", fingerprint="new")
     async with open_cleaning(await build_sample_storage(old, new)) as cleaning:
-        reports = cleaning.world.services.activity.reports
+        reports = cleaning.harness.services.activity.reports
         with reports.subscribed():
             for has in (attrs.evolve(current, served=probe), attrs.evolve(current, fingerprint="old")):
                 reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
@@ -63,11 +63,11 @@ async def test_new_leader_remembers_earlier_revocations() -> None:
     storage = await build_sample_storage(secret(5), secret(60))
     async with open_cleaning(storage) as first:
         await first.cleanup.run_once()
-        notes = dict(first.world.cluster.items("revoked/"))
+        notes = dict(first.harness.cluster.items("revoked/"))
     assert list(notes) == [f"revoked/{first.revoked[0]}/test"]
     async with open_cleaning(storage) as second:
         for key, value in notes.items():
-            second.world.cluster.put(key, value)
+            second.harness.cluster.put(key, value)
         await second.cleanup.run_once()
         assert (second.revoked, await second.destroyed()) == ([], [1])
 
@@ -102,18 +102,18 @@ async def test_secret_with_only_the_current_version_costs_one_request() -> None:
 
 async def test_revocation_is_remembered_until_expiry() -> None:
     async with open_cleaning(await build_sample_storage(secret(5), secret(60))) as cleaning:
-        cleaning.world.cluster.put("cleanup/" + WEB, b'["a"]')  # of an earlier release
+        cleaning.harness.cluster.put("cleanup/" + WEB, b'["a"]')  # of an earlier release
         await cleaning.cleanup.run_once()
         await cleaning.storage.purge(WEB)
-        revocations = cleaning.world.issuing.open_orders.revocations
+        revocations = cleaning.harness.issuing.open_orders.revocations
         cleaning.clock.at += timedelta(days=4)
-        await cleaning.world.base.collections.clean_up()
+        await cleaning.harness.base.collections.clean_up()
         await revocations.run_once()
-        assert len(list(cleaning.world.cluster.items("revoked/"))) == 1
+        assert len(list(cleaning.harness.cluster.items("revoked/"))) == 1
         cleaning.clock.at += timedelta(days=2)
-        await cleaning.world.base.collections.clean_up()
+        await cleaning.harness.base.collections.clean_up()
         await revocations.run_once()
-        assert [*cleaning.world.cluster.items("revoked/"), *cleaning.world.cluster.items("cleanup/")] == []
+        assert [*cleaning.harness.cluster.items("revoked/"), *cleaning.harness.cluster.items("cleanup/")] == []
 
 
 async def test_deleted_certificate_is_eventually_purged_and_never_restored() -> None:
@@ -202,18 +202,18 @@ async def test_newest_version_is_removed_and_unlisted_only_with_the_flag() -> No
     async with open_cleaning(await build_sample_storage(expired)) as cleaning:
         assert await cleaning.preview() == []
     async with open_cleaning(await build_sample_storage(expired), last_version=True) as cleaning:
-        assert cleaning.world.state.certificates.get("alice/test/www.example.com") is not None
+        assert cleaning.harness.state.certificates.get("alice/test/www.example.com") is not None
         await cleaning.cleanup.run_once()
-        assert cleaning.world.state.certificates.get("alice/test/www.example.com") is None
+        assert cleaning.harness.state.certificates.get("alice/test/www.example.com") is None
         await cleaning.cleanup.run_once()
         assert await cleaning.storage.list_versions(WEB) == []
     overdue = secret(5)
     async with open_cleaning(await build_sample_storage(overdue), last_version=True) as cleaning:
         await cleaning.cleanup.run_once()
-        assert cleaning.world.ca.revoked == [(overdue["cert"], 5)]
+        assert cleaning.harness.ca.revoked == [(overdue["cert"], 5)]
     async with open_cleaning(await build_sample_storage(secret(5, acme_account="a")), last_version=True) as cleaning:
         await cleaning.cleanup.run_once()  # its ACME client may renew it later than we would
-        assert cleaning.world.ca.revoked == []
+        assert cleaning.harness.ca.revoked == []
 
 
 async def test_certificate_with_a_running_job_is_skipped() -> None:
@@ -223,7 +223,7 @@ async def test_certificate_with_a_running_job_is_skipped() -> None:
         async def renewal(_: Job[None]) -> None:
             await done.wait()
 
-        job = cleaning.world.jobs.start_or_join("alice/test/www.example.com", "renewal", renewal)
+        job = cleaning.harness.jobs.start_or_join("alice/test/www.example.com", "renewal", renewal)
         await cleaning.cleanup.run_once()
         assert (cleaning.revoked, await cleaning.destroyed(), cleaning.counted("skip")) == ([], [], 2)
         done.set()
@@ -338,7 +338,7 @@ async def test_run_stops_destroying_when_leadership_ends() -> None:
             await trio.lowlevel.checkpoint()
             raise NotLeader("another leads")
 
-        cleaning.world.cluster.confirm_leadership = confirm  # type: ignore[method-assign]
+        cleaning.harness.cluster.confirm_leadership = confirm  # type: ignore[method-assign]
         with pytest.raises(NotLeader):
             await cleaning.cleanup.run_once()
         assert await cleaning.destroyed() == []
@@ -353,17 +353,17 @@ async def test_storage_that_cannot_be_listed_fails_the_round() -> None:
 
 async def test_generated_key_is_destroyed_with_its_version_and_current_version_works() -> None:
     async with open_cleaning() as cleaning:
-        first = await cleaning.world.certificates.request(ALICE, certificate_params())
+        first = await cleaning.harness.certificates.request(ALICE, certificate_params())
         key = "certificates/" + first.certificate.id.key
-        await cleaning.world.certificates.update(ALICE, certificate_params(labels="a=b"))
-        await cleaning.world.certificates.update(ALICE, certificate_params(key_type="EC384"))
+        await cleaning.harness.certificates.update(ALICE, certificate_params(labels="a=b"))
+        await cleaning.harness.certificates.update(ALICE, certificate_params(key_type="EC384"))
         cleaning.clock.at += 89 * DAY
         await cleaning.cleanup.run_once()
         assert len(cleaning.revoked) == 1  # two versions have the first certificate
         await cleaning.cleanup.run_once()
         assert await cleaning.destroyed(key) == [1, 2]
         assert (await cleaning.storage.get(key, 1)).value is None
-        assert (await cleaning.world.certificates.get(first.certificate.id)).private_key
+        assert (await cleaning.harness.certificates.get(first.certificate.id)).private_key
 
 
 async def test_a_token_that_was_deleted_goes_with_its_history() -> None:
@@ -372,11 +372,11 @@ async def test_a_token_that_was_deleted_goes_with_its_history() -> None:
     async with open_cleaning(storage) as cleaning:
         assert await cleaning.preview() == []
         await storage.delete(TOKEN)
-        assert cleaning.world.state.tokens.get(TOKEN_ID) is not None
+        assert cleaning.harness.state.tokens.get(TOKEN_ID) is not None
         assert await cleaning.preview() == [(TOKEN, 0, CleanupAction.PURGE)]
         await cleaning.cleanup.run_once()
         assert await cleaning.storage.list("tokens") == []
-        assert cleaning.world.state.tokens.get(TOKEN_ID) is None
+        assert cleaning.harness.state.tokens.get(TOKEN_ID) is None
 
 
 async def test_a_version_that_is_marked_but_still_readable_is_served_and_stays() -> None:
@@ -396,14 +396,14 @@ async def test_a_version_that_is_marked_but_still_readable_is_served_and_stays()
 async def test_shared_map_write_failure_does_not_end_the_run() -> None:
     storage, other = await build_sample_storage(secret(5), secret(60)), secret(5, name="a")
     async with open_cleaning(storage) as cleaning:
-        original = cleaning.world.cluster.put
+        original = cleaning.harness.cluster.put
 
         def put_short(key: str, value: bytes) -> None:
             if key.startswith(f"revoked/{parse_leaf_certificate(other['cert']).serial}/"):
                 raise InvalidRequest("a key of the shared map must have 1 to 512 bytes")
             original(key, value)
 
-        cleaning.world.cluster.put = put_short  # type: ignore[method-assign]
+        cleaning.harness.cluster.put = put_short  # type: ignore[method-assign]
         await put(storage, "certificates/alice/a", other, secret(60, name="a"))
         await cleaning.cleanup.run_once()
         await cleaning.cleanup.run_once()

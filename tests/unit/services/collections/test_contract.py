@@ -15,7 +15,7 @@ from acme_manager.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.storage.keys import OnRestore
 from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage, Node, Sample
-from tests.unit.services.harness import open_world
+from tests.unit.services.harness import open_harness
 
 
 class Scenario:
@@ -149,8 +149,8 @@ async def test_acknowledged_changes_survive_every_fault(sample: Sample, monkeypa
 
 async def test_every_declaration_has_a_sample_and_is_opened_by_the_node() -> None:
     declared = {declaration.title for declaration in list_declarations()}
-    async with open_world() as world:
-        opened = {collection.declaration.title for collection in world.base.collections}
+    async with open_harness() as harness:
+        opened = {collection.declaration.title for collection in harness.base.collections}
     assert declared
     assert declared == opened <= {sample.declaration.title for sample in SAMPLES}
 

@@ -17,7 +17,7 @@ from acme_manager.storage.keys import OnRestore, list_record_kinds
 from scripts.storage_tables import load_own_stores
 from tests.support.serialized_names import UPDATE_COMMAND, describe_class, read_snapshot
 from tests.unit.services.collections.all_samples import SAMPLES
-from tests.unit.services.harness import NOW, open_world
+from tests.unit.services.harness import NOW, open_harness
 
 PACKAGE = Path(acme_manager.__file__).parent
 OWN_KINDS = [kind for store in load_own_stores().values() for kind in store.record_kinds]
@@ -43,8 +43,8 @@ def test_titles_identify_the_kinds_in_a_review() -> None:
 
 async def test_any_test_of_a_node_fails_if_it_stores_a_record_of_no_kind() -> None:
     with pytest.raises(AssertionError, match="teams-2/web"):
-        async with open_world() as world:
-            await world.base.storage.put("certificates/.acme-manager/teams-2/web", {"limit": 1}, expected=0)
+        async with open_harness() as harness:
+            await harness.base.storage.put("certificates/.acme-manager/teams-2/web", {"limit": 1}, expected=0)
 
 
 def test_only_listed_modules_write_without_a_leader() -> None:

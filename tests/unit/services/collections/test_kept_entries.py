@@ -18,7 +18,7 @@ from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from tests.unit.services.collections.harness import FaultyStorage, Node
 from tests.unit.services.collections.old_data import BATCH_FOLDER, RECORD_PATH, read_entries, write_old_entries
-from tests.unit.services.harness import open_world
+from tests.unit.services.harness import open_harness
 
 LOG_PATH = "certificates/.acme-manager/access-changes"
 EXPIRY = "4000000000000"
@@ -86,8 +86,8 @@ async def test_every_kind_moves(batch_size):
     storage = FaultyStorage()
     await write_old_entries(storage, ALL_KINDS, batch_size=batch_size)
     for _ in range(2):
-        async with open_world(storage) as world:
-            assert {key: (world.cluster.get(key) or b"").decode() for key in ALL_KINDS} == ALL_KINDS
+        async with open_harness(storage) as harness:
+            assert {key: (harness.cluster.get(key) or b"").decode() for key in ALL_KINDS} == ALL_KINDS
         assert await read_record(storage) == {}
 
 

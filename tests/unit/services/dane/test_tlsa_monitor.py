@@ -81,13 +81,13 @@ class MailServer:
     id: object
 
     async def leaf(self):
-        return x509.load_pem_x509_certificate((await self.api.world.certificates.get(self.id)).cert.encode())
+        return x509.load_pem_x509_certificate((await self.api.harness.certificates.get(self.id)).cert.encode())
 
     def publish(self, *records):
         self.dns.records_of[f"{NAME} TLSA"] = [str(record) for record in records]
 
     async def update(self, **settings):
-        await self.api.world.certificates.update(ALICE, certificate_params(domain=DOMAIN, **settings))
+        await self.api.harness.certificates.update(ALICE, certificate_params(domain=DOMAIN, **settings))
 
     async def alerts(self):
         """Run the check, and return the details of the alerts that administrators are notified of, by title."""
@@ -101,11 +101,11 @@ class MailServer:
 
 
 @asynccontextmanager
-async def mail_server(**world):
+async def mail_server(**harness):
     """A certificate whose agent checks port 25."""
     dns = MemoryLookup({})
-    async with open_api(lookup=dns, **world) as api:
-        certificate = (await api.world.certificates.request(ALICE, certificate_params(domain=DOMAIN))).certificate
+    async with open_api(lookup=dns, **harness) as api:
+        certificate = (await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN))).certificate
         installed = InstalledCertificate(
             issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"
         )
@@ -128,7 +128,7 @@ async def test_record_for_a_key_that_changes_alerts_until_the_key_is_kept():
             (await browser.get(f"certificate-update{place}")).form("certificate-update"), reuse_key="on"
         )
         assert await mail.alerts() == {}
-        await mail.api.world.certificates.renew(mail.id, "test")
+        await mail.api.harness.certificates.renew(mail.id, "test")
         assert await mail.alerts() == {}
         section = (await browser.get(f"certificate{place}")).id("dane").text
         assert all(text in section for text in ("Kept", str(pin(await mail.leaf())), "Matches"))
@@ -138,7 +138,7 @@ async def test_mismatch_alerts_the_owner_with_the_record_to_publish():
     async with mail_server() as mail:
         mail.publish(whole(await mail.leaf()))
         assert str(pin(await mail.leaf())) in (await mail.alerts())[title("TLSA next certificate")]
-        await mail.api.world.certificates.renew(mail.id, "test")
+        await mail.api.harness.certificates.renew(mail.id, "test")
         assert str(pin(await mail.leaf())) in (await mail.alerts())[title("TLSA mismatch")]
         assert title("TLSA mismatch") in (await (await owner(mail.api)).get("")).text
         (problem,) = (await (await owner(mail.api)).json("health?level=outage")).json

@@ -29,7 +29,7 @@ from tests.unit.domain.discovery.samples import END, LEAF, make_certificate
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.catalogue.harness import certificate
 from tests.unit.services.discovery.reports import build_report
-from tests.unit.services.harness import ALICE, MovableClock, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, Harness, MovableClock, certificate_params, open_harness, token_params
 
 PLACE = "10.0.0.{}:443"
 LATER = END + timedelta(days=90)
@@ -37,10 +37,10 @@ LATER = END + timedelta(days=90)
 
 @asynccontextmanager
 async def seeing(
-    storage: MemoryStorage | None = None, **world: bool
-) -> AsyncIterator[tuple[World, DiscoveryInventory, MovableClock]]:
+    storage: MemoryStorage | None = None, **harness: bool
+) -> AsyncIterator[tuple[Harness, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
-    async with open_world(storage, clock=clock, **world) as opened:
+    async with open_harness(storage, clock=clock, **harness) as opened:
         with opened.services.activity.discovery.watch_shared_map():
             yield opened, opened.services.activity.discovery, clock
 
@@ -69,13 +69,13 @@ async def test_certificate_from_four_sources_is_merged_with_four_locations() -> 
 
 
 async def test_load_balancer_address_serving_the_old_certificate_is_identified() -> None:
-    async with seeing() as (world, seen, clock):
+    async with seeing() as (harness, seen, clock):
         new = make_certificate("www.example.com", "www.example.com", by="E7", serial=78)
         ours = certificate("www.example.com", serial="4e", issued_at=int(clock.at.timestamp() * 1000))
         begins, ends = (
             int(moment.timestamp() * 1000) for moment in (LEAF.not_valid_before_utc, LEAF.not_valid_after_utc)
         )
-        world.state.publish_certificate(replace(ours, others=f"4d:{begins}:{ends}"))
+        harness.state.publish_certificate(replace(ours, others=f"4d:{begins}:{ends}"))
         clock.at += timedelta(days=2)
         await seen.record_submission(
             "", build_report("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5)))
@@ -89,9 +89,9 @@ async def test_load_balancer_address_serving_the_old_certificate_is_identified()
 
 
 async def test_team_members_see_certificates_for_their_names_or_hosts() -> None:
-    async with seeing() as (world, seen, _):
-        await world.services.access.teams.save_team("shop", Team(names=("*.shop.example",)))
-        world.state.publish_certificate(certificate("pay.example", "bank"))
+    async with seeing() as (harness, seen, _):
+        await harness.services.access.teams.save_team("shop", Team(names=("*.shop.example",)))
+        harness.state.publish_certificate(certificate("pay.example", "bank"))
         for owner, name in (("ops", "a.shop.example"), ("ops", "pay.example"), ("bank", "printer"), ("ops", "switch")):
             await seen.record_submission(owner, build_report("nmap", (make_certificate(name, name), f"{name}:443")))
         everybody = {
@@ -137,7 +137,7 @@ async def test_a_flood_from_one_sender_leaves_room_for_others(monkeypatch: pytes
 
 async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_out() -> None:
     storage = MemoryStorage(MovableClock())
-    async with seeing(storage) as (world, seen, clock):
+    async with seeing(storage) as (harness, seen, clock):
         await seen.record_submission(
             "alice", build_report("nmap", (LEAF, PLACE.format(1)), (make_certificate("other"), PLACE.format(2)))
         )
@@ -150,39 +150,39 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
             discovered, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * SECONDS_PER_DAY
         )
         assert (await states(seen))["other"] == ("known", 1)
-        await world.base.collections.flush()
-        [(key, rule)] = world.base.collections.open(room.IGNORE_RULES).table.items()
+        await harness.base.collections.flush()
+        [(key, rule)] = harness.base.collections.open(room.IGNORE_RULES).table.items()
         assert room.IGNORE_RULES.label(key, rule) == "other: the printer's own (ignored by API key)"
-    async with seeing(storage) as (world, seen, clock):
+    async with seeing(storage) as (harness, seen, clock):
         assert await states(seen) == {"www.example.com": ("unknown", 1), "other": ("known", 1)}
         clock.at += timedelta(days=31)
-        await world.base.collections.clean_up()
+        await harness.base.collections.clean_up()
         assert await states(seen) == {}
     async with seeing(storage) as (_, seen, _):
         assert await states(seen) == {}
 
 
 async def test_dismissing_a_host_removes_its_discoveries() -> None:
-    async with seeing() as (world, seen, _):
+    async with seeing() as (harness, seen, _):
         for host, leaf in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
             await seen.record_submission("alice", build_report(f"agent on {host}", (leaf, f"{host}:443")))
-        with world.services.activity.reports.subscribed():
-            world.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
-            await world.services.activity.host_records.remove_hosts(
-                world.services.activity.reports.reports_of_host("alice", "web1")
+        with harness.services.activity.reports.subscribed():
+            harness.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
+            await harness.services.activity.host_records.remove_hosts(
+                harness.services.activity.reports.reports_of_host("alice", "web1")
             )
         assert [*await states(seen)] == ["b"]
 
 
 async def test_discovery_requires_all_nodes_to_be_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with seeing() as (world, seen, _):
-        monkeypatch.setattr(world.cluster, "get_data_format", lambda: SCHEDULED_BULK_OPERATIONS)
+    async with seeing() as (harness, seen, _):
+        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: SCHEDULED_BULK_OPERATIONS)
         with pytest.raises(Conflict):
             await seen.record_submission("alice", build_report("nmap", (LEAF, "")))
         with pytest.raises(Conflict):
-            await world.tokens.create_token(token_params(scope=("report",)))
-        await world.base.collections.flush()
-        assert not await world.storage.list("certificates/.acme-manager/sightings")
+            await harness.tokens.create_token(token_params(scope=("report",)))
+        await harness.base.collections.flush()
+        assert not await harness.storage.list("certificates/.acme-manager/sightings")
 
 
 async def test_certificates_are_not_marked_unmanaged_before_state_is_loaded() -> None:
@@ -210,8 +210,8 @@ async def test_page_evaluates_only_changed_certificates(monkeypatch: pytest.Monk
 
 
 async def test_certificate_reported_again_after_restart_or_renewal_is_not_new() -> None:
-    async with seeing() as (world, seen, clock):
-        world.state.publish_certificate(certificate("blog.example.com"))
+    async with seeing() as (harness, seen, clock):
+        harness.state.publish_certificate(certificate("blog.example.com"))
         old, renewed = (make_certificate("a.example.com", "a.example.com", serial=serial) for serial in (5, 6))
         for items in (((old, "web1:443"),), (), ((old, ""),), ((renewed, ""),)):
             await seen.record_submission("alice", build_report("agent on web1", *items, complete=True))
@@ -222,8 +222,8 @@ async def test_certificate_reported_again_after_restart_or_renewal_is_not_new() 
 
 
 async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() -> None:
-    async with seeing() as (world, seen, clock):
-        world.state.publish_certificate(certificate("blog.example.com"))
+    async with seeing() as (harness, seen, clock):
+        harness.state.publish_certificate(certificate("blog.example.com"))
         names = [f"{label}.example.com" for label in ("a", "b", "c")]
         await seen.record_submission(
             "",
@@ -234,7 +234,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
         await seen.refresh_notifications()
         assert not seen.list_new_certificates(None), "the day is not over"
         clock.at += timedelta(days=1)
-        alerts = world.services.alerts.collector
+        alerts = harness.services.alerts.collector
 
         async def titles() -> list[str]:
             await seen.refresh_notifications()
@@ -244,7 +244,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
                 if "discovered" in alert.title
             ]
 
-        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
             assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
             clock.at += timedelta(days=1)
             assert await titles() == []
@@ -276,17 +276,17 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
 
 
 async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -> None:
-    async with seeing() as (world, seen, clock):
-        world.state.publish_certificate(certificate("blog.example.com"))
+    async with seeing() as (harness, seen, clock):
+        harness.state.publish_certificate(certificate("blog.example.com"))
         managed = (
-            await world.certificates.request(ALICE, certificate_params(domain="preview.example.com"))
+            await harness.certificates.request(ALICE, certificate_params(domain="preview.example.com"))
         ).certificate
         name, serials = managed.domain, (int(managed.serial, 16), 5)
         logged = [make_certificate(name, name, by="E7", serial=serial, poisoned=True) for serial in serials]
         places = (f"https://log.example/2026#{number}" for number in range(2))
         await seen.record_submission("", build_report("certspotter", *zip(logged, places, strict=True)))
         await seen.refresh_notifications()
-        await world.services.certificates.deletion.delete(managed.id, revoke=False)
+        await harness.services.certificates.deletion.delete(managed.id, revoke=False)
         clock.at += timedelta(days=1)
         for _ in range(2):
             await seen.refresh_notifications()
@@ -297,8 +297,8 @@ async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -
 
 
 async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
-    async with seeing() as (world, seen, _):
-        first, second = [(await world.tokens.create_token(token_params(username="alice")))[0].id for _ in range(2)]
+    async with seeing() as (harness, seen, _):
+        first, second = [(await harness.tokens.create_token(token_params(username="alice")))[0].id for _ in range(2)]
         web1 = build_report("agent on web-1", (make_certificate("a", "a.example"), "web-1:443"))
         await seen.record_submission("alice", web1)  # as stored by a release without reporters
         await seen.record_submission("alice", web1, reporter=first)
@@ -315,15 +315,15 @@ async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
             await seen.record_submission("alice", build_report(source, complete=True), reporter=second)
         assert await states(seen) == expected
 
-        await world.tokens.revoke_token(first)  # the host is enrolled again
+        await harness.tokens.revoke_token(first)  # the host is enrolled again
         await seen.record_submission("alice", build_report("agent on web-1", complete=True), reporter=second)
         assert await states(seen) == {"b.example": ("unknown", 1)}
 
 
 async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_a_protected_name() -> None:
-    async with seeing() as (world, seen, _):
-        await world.services.access.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
-        world.state.publish_certificate(certificate("*.example.com", "shop"))
+    async with seeing() as (harness, seen, _):
+        await harness.services.access.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
+        harness.state.publish_certificate(certificate("*.example.com", "shop"))
         names = ("www.example.com", "vault.example.com", "db.pay.example.com")
         await seen.record_submission(
             "ops", build_report("nmap", *((make_certificate(name, name), f"{name}:443") for name in names))

@@ -165,7 +165,7 @@ async def test_certificate_is_verified_only_if_every_name_is_checked_completely(
 ) -> None:
     async with open_monitor() as monitor:
         services = monitor.api.services
-        monitor.api.world.ca.now = services.clock.now
+        monitor.api.harness.ca.now = services.clock.now
         request = {"name": "shop", "issuer": "test", "domain": SHOP, "san": f"*.{SHOP}", "dns_challenge": "x"}
         issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
         monitor.network.servers["127.0.0.1"] = issued["cert"]
@@ -196,7 +196,7 @@ async def test_request_can_be_repeated_with_the_scope_that_it_needed() -> None:
 
 async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() -> None:
     async with open_monitor() as monitor:
-        monitor.api.world.ca.now = monitor.api.services.clock.now
+        monitor.api.harness.ca.now = monitor.api.services.clock.now
         token = monitor.api.token()
         request = {
             "name": "shop",
@@ -311,7 +311,7 @@ async def test_concurrent_results_do_not_queue_up_for_the_thread_that_orders_nee
 
 
 async def serve_managed_certificate(monitor: Monitor) -> None:
-    monitor.api.world.ca.now = monitor.api.services.clock.now
+    monitor.api.harness.ca.now = monitor.api.services.clock.now
     request = {"name": "shop", "issuer": "test", "domain": SHOP, "dns_challenge": "x"}
     issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
     monitor.network.servers["127.0.0.1"] = issued["cert"]
@@ -362,7 +362,7 @@ async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> 
         await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
         assert await monitor.run_checks() == HEALTHY
         served_key = extract_leaf_public_key(str(monitor.network.servers["127.0.0.1"]))
-        RevokedSerials(monitor.api.world.base).record_leaked_key_hash(hash_public_key(served_key))
+        RevokedSerials(monitor.api.harness.base).record_leaked_key_hash(hash_public_key(served_key))
         assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
 
 
@@ -389,7 +389,7 @@ async def test_unmanaged_certificate_with_a_leaked_key_is_a_risk(
     monkeypatch: pytest.MonkeyPatch, data_format: int, code: str
 ) -> None:
     async with open_monitor() as monitor:
-        monkeypatch.setattr(monitor.api.world.cluster, "get_data_format", lambda: data_format)
+        monkeypatch.setattr(monitor.api.harness.cluster, "get_data_format", lambda: data_format)
         buyer = Buyer(monitor.api, monitor.api.token())
         await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)  # the key of the endpoint's certificate
         await monitor.add()
@@ -459,7 +459,7 @@ async def test_outdated_host_explains_only_its_own_endpoint(host: str, alert_cou
     async with open_monitor() as monitor:
         await serve_managed_certificate(monitor)
         await monitor.add(allow_untrusted=True)
-        old = monitor.api.world.state.certificates.get("alice/shop")
+        old = monitor.api.harness.state.certificates.get("alice/shop")
         await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
         await monitor.run_checks(hours=25)
         served = ServedCertificateProbe(ok=True, serial=old.serial)

@@ -80,7 +80,7 @@ async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch
 
 async def test_skipped_names_and_addresses_are_shown_on_the_pages() -> None:
     async with open_monitor() as monitor:
-        monitor.api.world.ca.now = monitor.api.services.clock.now
+        monitor.api.harness.ca.now = monitor.api.services.clock.now
         request = {"name": "shop", "issuer": "test", "domain": SHOP, "san": f"www.{SHOP}"}
         issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
         monitor.network.servers = dict.fromkeys(["127.0.0.1", "127.0.1.1"], issued["cert"])

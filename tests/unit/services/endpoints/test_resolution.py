@@ -16,7 +16,7 @@ from tests.unit.services.notifications.harness import make_dispatcher
 async def test_restart_does_not_resolve_the_alert_of_a_broken_endpoint(*, is_reachable: bool) -> None:
     async with open_monitor() as monitor:
         sent: list[Notification] = []
-        dispatcher = make_dispatcher(monitor.api.world)
+        dispatcher = make_dispatcher(monitor.api.harness)
         dispatcher.record_in_audit_log = sent.append
 
         async def list_sent_kinds() -> set[str]:

@@ -15,7 +15,7 @@ from tests.unit.services.harness import ALICE, certificate_params
 async def test_token_needs_access_to_the_expected_certificate(restriction, is_visible):
     async with open_monitor() as monitor:
         params = certificate_params(domain=SHOP, san="pay.example.test", name="web")
-        await monitor.api.world.certificates.request(ALICE, params)
+        await monitor.api.harness.certificates.request(ALICE, params)
         endpoint = await monitor.add(certificate="alice/web")
         await monitor.send("PUT", "issuers/other", {"ca_dir_url": "https://other.test/dir"}, status=201)
         token = {"username": "alice", "scope": ["create", "read", "update", "delete"], **restriction}

@@ -76,21 +76,21 @@ async def test_endpoints_survive_their_team_and_a_cold_start_but_not_their_remov
         await monitor.send("DELETE", f"endpoints/{removed['id']}", status=204)
         assert (await monitor.send("GET", "discovery"))[0]["location_count"] == 1
         await monitor.send("DELETE", "team/alice?revoke_tokens=true", status=204)
-    async with open_monitor(storage=monitor.api.world.storage) as restarted:
+    async with open_monitor(storage=monitor.api.harness.storage) as restarted:
         assert await list_addresses(restarted) == [f"{SHOP}:443"]
         assert await restarted.run_checks() == ("healthy", [])
 
 
 async def test_outage_survives_a_restart_and_an_unchanged_result_is_not_written() -> None:
     async with open_monitor() as monitor:
-        world = monitor.api.world
+        harness = monitor.api.harness
         monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")}
         await monitor.add()
         for _ in range(2):
             await monitor.run_checks(hours=1)
-            await world.base.collections.flush()
-        assert (await world.storage.get("certificates/.acme-manager/endpoint-results/s")).version == 1
-    async with open_monitor(storage=world.storage) as restarted:
+            await harness.base.collections.flush()
+        assert (await harness.storage.get("certificates/.acme-manager/endpoint-results/s")).version == 1
+    async with open_monitor(storage=harness.storage) as restarted:
         assert len(await restarted.send("GET", "endpoints?health=outage")) == 1
         assert not restarted.network.connections
 
@@ -107,17 +107,17 @@ async def test_record_of_format_25_is_read_and_checked() -> None:
 async def test_deleted_endpoint_and_its_result_stay_deleted_after_a_rollback() -> None:
     storage = FaultyStorage()
     async with open_monitor(storage=storage) as monitor:
-        world = monitor.api.world
+        harness = monitor.api.harness
         endpoint = await monitor.add()
-        await world.base.collections.flush()
+        await harness.base.collections.flush()
         snapshot = storage.take_snapshot()
         await monitor.send("DELETE", f"endpoints/{endpoint['id']}", status=204)
-        await world.base.collections.flush()
+        await harness.base.collections.flush()
         storage.restore(snapshot)
-        world.cluster.storage.rolled_back = True
-        await world.base.collections.reconcile(after_rollback=True)
+        harness.cluster.storage.rolled_back = True
+        await harness.base.collections.reconcile(after_rollback=True)
         await monitor.api.services.endpoints.store.remove_orphaned_results()
-        assert not list(world.cluster.items("endpoint"))
+        assert not list(harness.cluster.items("endpoint"))
 
 
 async def test_endpoint_that_is_removed_during_its_check_leaves_no_state(autojump_clock: trio.abc.Clock) -> None:
@@ -129,14 +129,14 @@ async def test_endpoint_that_is_removed_during_its_check_leaves_no_state(autojum
             nursery.start_soon(services.checker.check_due_endpoints)
             await trio.testing.wait_all_tasks_blocked()
             await services.store.remove(*services.registry.endpoints.records())
-        assert not list(monitor.api.world.cluster.items("endpoint"))
+        assert not list(monitor.api.harness.cluster.items("endpoint"))
 
 
 async def test_nothing_is_stored_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_monitor() as monitor:
-        monkeypatch.setattr(monitor.api.world.cluster, "get_data_format", lambda: 21)
+        monkeypatch.setattr(monitor.api.harness.cluster, "get_data_format", lambda: 21)
         assert "upgrade all nodes" in (await monitor.add(status=409))["detail"]
-        assert not await monitor.api.world.storage.list("certificates/.acme-manager/endpoints")
+        assert not await monitor.api.harness.storage.list("certificates/.acme-manager/endpoints")
 
 
 async def test_limits_apply_per_owner_and_removals_give_no_new_checks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,7 +165,7 @@ async def test_new_outage_survives_a_crash() -> None:
         monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")}
         await monitor.add()
         await monitor.run_checks()
-        async with run_in_background(monitor.api.world.base.collections.run_early_flushes):
+        async with run_in_background(monitor.api.harness.base.collections.run_early_flushes):
             await trio.testing.wait_all_tasks_blocked()
-    async with open_monitor(storage=monitor.api.world.storage) as restarted:
+    async with open_monitor(storage=monitor.api.harness.storage) as restarted:
         assert len(await restarted.send("GET", "endpoints?health=outage")) == 1

@@ -55,12 +55,12 @@ async def test_follower_without_storage_is_cut_off_only_if_the_leader_stays(auto
 
 async def test_node_without_a_leader_serves_nothing_that_it_knows_to_be_outdated(autojump_clock):
     async with open_api() as api:
-        world = api.world
-        _, bearer = await world.tokens.create_token(token_params(username="alice"))
-        stored = await world.certificates.request(ALICE, certificate_params())
-        world.state.unpublish_certificate(stored.certificate.key)  # gossip has not delivered the certificate
-        world.cluster.leading = False
-        world.cluster.is_replica_current = False
+        harness = api.harness
+        _, bearer = await harness.tokens.create_token(token_params(username="alice"))
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        harness.state.unpublish_certificate(stored.certificate.key)  # gossip has not delivered the certificate
+        harness.cluster.leading = False
+        harness.cluster.is_replica_current = False
 
         async def get_status(path):
             headers = {"Authorization": f"Bearer {bearer}"}
@@ -68,5 +68,5 @@ async def test_node_without_a_leader_serves_nothing_that_it_knows_to_be_outdated
 
         await trio.sleep(10)
         assert [await get_status(path) for path in ("metadata", "test/example.com", "missing")] == [200, 503, 404]
-        world.cluster.unreachable_leader = "node1"
+        harness.cluster.unreachable_leader = "node1"
         assert await get_status("metadata") == 503

@@ -18,7 +18,7 @@ from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.util.concurrency import WakeupEvent
 from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.issuance.harness import open_test_issuer
-from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_harness
 
 
 async def test_issuers_are_checked_independently_and_concurrently(
@@ -34,9 +34,9 @@ async def test_issuers_are_checked_independently_and_concurrently(
         if check_count == 2:
             await trio.sleep_forever()
 
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
         await health.check_all_issuers()
         directories = {result.error: result.directory for result in findings.all().values()}
         assert directories == {
@@ -53,9 +53,9 @@ async def test_changed_issuer_does_not_wait_for_an_unavailable_issuer(
     async def before(_step: str) -> None:
         await trio.sleep_forever()
 
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         findings, changed = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), WakeupEvent()
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, changed)
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, changed)
         with trio.fail_after(1):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(health.check_all_issuers)
@@ -73,9 +73,9 @@ async def test_manual_check_fails_fast_while_a_periodic_check_retries(autojump_c
 
     ca = FakeCa()
     ca.faults = [refuse] * 100
-    async with open_world() as world, open_test_issuer(ca) as issuer, trio.open_nursery() as nursery:
-        world.base.issuers.replace_all({"ca": ConfiguredIssuer(issuer.config, issuer)})
-        checker = world.services.health.issuers
+    async with open_harness() as harness, open_test_issuer(ca) as issuer, trio.open_nursery() as nursery:
+        harness.base.issuers.replace_all({"ca": ConfiguredIssuer(issuer.config, issuer)})
+        checker = harness.services.health.issuers
         nursery.start_soon(checker.check_all_issuers)
         await trio.sleep(1)
         with trio.fail_after(3):
@@ -85,12 +85,14 @@ async def test_manual_check_fails_fast_while_a_periodic_check_retries(autojump_c
 
 async def test_result_is_discarded_if_the_issuer_was_replaced_during_the_check() -> None:
     async def before(_step: str) -> None:
-        world.base.issuers.replace_all({})
+        harness.base.issuers.replace_all({})
         raise AcmeDirectoryUnavailable("away")
 
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        await IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent()).check_all_issuers()
+        await IssuerHealthChecker(
+            harness.base.issuers, findings, harness.issuing.store, WakeupEvent()
+        ).check_all_issuers()
         assert findings.all() == {}
 
 
@@ -101,9 +103,9 @@ async def test_unavailable_storage_is_no_fault_of_the_issuer() -> None:
         if error:
             raise error
 
-    async with open_world(before=before) as world:
+    async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
         seen = []
         for outcome in (StorageUnavailable("sealed"), IssuanceFailed("refused"), StorageUnavailable("sealed"), None):
             error = outcome
@@ -113,15 +115,15 @@ async def test_unavailable_storage_is_no_fault_of_the_issuer() -> None:
 
 
 async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         registry = CollectorRegistry()
         findings = IssuerHealthRegistry(FixedClock(), registry)
-        name = world.base.issuers.names()[0]
+        name = harness.base.issuers.names()[0]
         for domain, profile in {"a.example": "tlsclient", "b.example": "tlsclient", "c.example": "classic"}.items():
             certificate = Certificate(owner="o", issuer=name, domain=domain, profile=profile)
-            world.state.certificates.put(certificate.id.key, certificate)
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
-        world.ca.said = replace(world.ca.said, profiles={"classic": "", "shortlived": ""})
+            harness.state.certificates.put(certificate.id.key, certificate)
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        harness.ca.said = replace(harness.ca.said, profiles={"classic": "", "shortlived": ""})
         with capture_logs() as logs:
             for _ in range(2):
                 await health.check_all_issuers()
@@ -133,62 +135,64 @@ async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
         assert warning.startswith("the CA no longer offers the profile 'tlsclient': 2 certificates can't be renewed")
         sample = registry.get_sample_value("acme_manager_issuer_withdrawn_profile_certificates", {"issuer": name})
         assert sample == 2
-        world.state.certificates.put(certificate.id.key.replace("c.example", "a.example"), certificate)
+        harness.state.certificates.put(certificate.id.key.replace("c.example", "a.example"), certificate)
         await health.recount_affected_certificates()
         assert findings.all()[name].withdrawn == {"tlsclient": 1}
         [left] = (
-            certificate for certificate in world.state.certificates.records() if certificate.profile == "tlsclient"
+            certificate for certificate in harness.state.certificates.records() if certificate.profile == "tlsclient"
         )
-        world.state.certificates.put(left.key, left.with_renewal_issuer("second"))  # which has it without that profile
+        harness.state.certificates.put(
+            left.key, left.with_renewal_issuer("second")
+        )  # which has it without that profile
         await health.recount_affected_certificates()
         assert findings.all()[name].withdrawn == {}
-        world.ca.said = replace(world.ca.said, profiles={})  # it may accept any
+        harness.ca.said = replace(harness.ca.said, profiles={})  # it may accept any
         await health.check_all_issuers()
         assert findings.all()[name].warning == ""
 
 
 async def test_recorded_ca_decides_regardless_of_the_issue_time() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
-        certificate = (await world.certificates.request(ALICE, certificate_params())).certificate
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        certificate = (await harness.certificates.request(ALICE, certificate_params())).certificate
         for ca, switched_at, count in ((certificate.ca, certificate.issued_at + 1, 0), ("old.test#1234", 0, 1)):
-            world.state.certificates.put(certificate.id.key, replace(certificate, ca=ca))
-            world.ca.said = replace(world.ca.said, new_ca_since=switched_at)
+            harness.state.certificates.put(certificate.id.key, replace(certificate, ca=ca))
+            harness.ca.said = replace(harness.ca.said, new_ca_since=switched_at)
             await health.check_all_issuers()
             assert findings.all()["test"].from_before == count
 
 
 async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_until_they_are_replaced() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        name = world.base.issuers.names()[0]
+        name = harness.base.issuers.names()[0]
         old, new = (Certificate(owner="o", issuer=name, domain=f"{at}.example", issued_at=at) for at in (1000, 3000))
         for certificate in (old, new):
-            world.state.certificates.put(certificate.id.key, certificate)
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
+            harness.state.certificates.put(certificate.id.key, certificate)
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
         for since, number in ((0, 0), (2000, 1)):
-            world.ca.said = replace(world.ca.said, new_ca_since=since)
+            harness.ca.said = replace(harness.ca.said, new_ca_since=since)
             await health.check_all_issuers()
             assert findings.all()[name].from_before == number
         checked = findings.all()[name]
         await health.recount_affected_certificates()
         assert findings.all()[name] == checked
-        world.state.certificates.put(old.id.key, replace(old, issued_at=4000))
+        harness.state.certificates.put(old.id.key, replace(old, issued_at=4000))
         await health.recount_affected_certificates()  # no check of the CA
         assert findings.all()[name] == replace(checked, from_before=0)
-        world.ca.said = replace(world.ca.said, other_ca_periods=((3500, 4500),))
+        harness.ca.said = replace(harness.ca.said, other_ca_periods=((3500, 4500),))
         await health.check_all_issuers()
         assert findings.all()[name].from_before == 1
 
 
 async def test_alert_is_raised_when_ca_expiry_limits_all_certificates() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         findings, name = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), "test"
-        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
         for own_end, warning in ((NOW + timedelta(days=91), ""), (NOW + timedelta(days=90), "expires on 22 Feb 2027")):
-            world.ca.own_end = own_end
-            await world.certificates.request(ALICE, certificate_params(domain=f"{own_end.day}.example"))
+            harness.ca.own_end = own_end
+            await harness.certificates.request(ALICE, certificate_params(domain=f"{own_end.day}.example"))
             await health.check_all_issuers()
             assert warning in findings.all()[name].warning
             assert bool(warning) is bool(findings.all()[name].warning)

@@ -32,7 +32,7 @@ from acme_manager.storage.login import SecretIdValidity
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.alerts.receivers import compute_notified_alerts
 from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.services.harness import NOW, FixedClock, open_world, settings_with
+from tests.unit.services.harness import NOW, FixedClock, open_harness, settings_with
 
 
 class Placed(SingleNode):
@@ -81,8 +81,8 @@ class Five(SingleNode):
 async def test_differing_issuers_are_reported_after_a_propagation_delay(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    async with open_world(cluster=(ring := Five("a"))) as world:
-        services = world.services
+    async with open_harness(cluster=(ring := Five("a"))) as harness:
+        services = harness.services
         check = partial(
             check_issuers_match_across_nodes,
             ring,
@@ -118,7 +118,7 @@ async def test_differing_issuers_are_reported_after_a_propagation_delay(
 
 
 async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persistent() -> None:
-    async with open_world(cluster=(ring := Five("a"))) as world:
+    async with open_harness(cluster=(ring := Five("a"))) as harness:
         for minute in (-12, -6, 0):
             recent_warnings.record_warning(
                 NOW + timedelta(minutes=minute),
@@ -142,7 +142,7 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         recent_warnings.record_warning(
             NOW, "notifier", "error", "message not sent", "", is_alerted_elsewhere=False, runbook_key="messages"
         )
-        alerts = await compute_viewed_alerts(world.services)
+        alerts = await compute_viewed_alerts(harness.services)
         titles = {alert.title: alert.until for alert in alerts if alert.key.startswith("log")}
         assert titles.pop("Notifications can't be delivered") == NOW + timedelta(days=1)
         assert [alert.page for alert in alerts if alert.runbook_key == "messages"] == ["notifications"]
@@ -151,9 +151,9 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
             persistent_title: None,
             "Log message on a: request failed unexpectedly": NOW + timedelta(days=1),
         }
-        others = await compute_viewed_alerts(world.services, is_public=True)
+        others = await compute_viewed_alerts(harness.services, is_public=True)
         assert not [alert for alert in others if alert.key.startswith("log")]
-        messages = (await compute_notified_alerts(world.services.alerts.collector, None)).values()
+        messages = (await compute_notified_alerts(harness.services.alerts.collector, None)).values()
         assert [alert.title for alert in messages if alert.key.startswith("log")] == [persistent_title]
 
 

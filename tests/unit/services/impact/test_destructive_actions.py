@@ -44,7 +44,7 @@ class Installation:
 
     def __init__(self, server, rng):
         self.server = server
-        self.world = server.world
+        self.harness = server.harness
         self.rng = rng
         self.probes = {}
         self.token_ids = []
@@ -64,7 +64,7 @@ class Installation:
 
     async def create_token(self, purpose="", **rights):
         params = token_params(username="alice", scope=("create", "read"), purpose=purpose, **rights)
-        token, bearer = await self.world.tokens.create_token(
+        token, bearer = await self.harness.tokens.create_token(
             params, origin=CredentialOrigin.for_administrator("oidc ann")
         )
         self.token_ids.append(token.id)
@@ -92,21 +92,21 @@ class Installation:
         approval = {"issuer": "ca", "domain": "pay.example.com"}
         await self.send("POST /approvals", approval, headers)
         self.probes["pay.example.com"] = partial(self.send, "GET /approvals")
-        await self.world.services.activity.fetches.flush()
+        await self.harness.services.activity.fetches.flush()
 
     async def add_certificate(self, name, issuer):
         domain = f"*.{name}.example.com" if issuer == "ca" else f"{name}.example.com"
         await self.send("POST /certificate?owner=alice", {"issuer": issuer, "domain": domain, "name": name})
-        certificate = self.world.state.certificates.get(f"alice/{name}")
+        certificate = self.harness.state.certificates.get(f"alice/{name}")
         self.probes[certificate.key] = partial(self.can_renew, certificate)
         endpoint = MonitoredEndpoint(owner="alice", host=f"{name}.test", port=443, certificate=certificate.key)
-        await self.world.services.endpoints.store.save("alice", [endpoint])
+        await self.harness.services.endpoints.store.save("alice", [endpoint])
         self.probes[endpoint.title] = partial(self.succeeds, f"GET /certificate/{name}?owner=alice")
 
     async def add_script_with_certificate(self):
         await self.add_certificate("solo", "test")
         await self.download("script-solo", "solo", (await self.create_token("script-solo"))[1])
-        await self.world.services.activity.fetches.flush()
+        await self.harness.services.activity.fetches.flush()
 
     async def add_host(self, host, name, headers):
         record = await self.download(host, name, headers)
@@ -119,7 +119,7 @@ class Installation:
         async def has_renewed_certificate():
             response = await self.request(f"GET /certificate/{name}", headers=headers)
             is_renewed = response.status_code == 200 and (await response.get_json())["serial"] != self.serials[name]
-            return is_renewed and not self.world.ca.has_revoked(record["cert"])
+            return is_renewed and not self.harness.ca.has_revoked(record["cert"])
 
         self.downloads[client] = record["cert"]
         self.probes[client] = has_renewed_certificate
@@ -131,7 +131,7 @@ class Installation:
     async def reuse_names(self):
         """Give `www` the certificate that clients know as `mail`, and `mail` an unrelated certificate."""
         await self.add_host("host-0", "mail", (await self.create_token())[1])
-        self.world.base.clock.at += timedelta(seconds=1)  # the time of a download tells which version it returned
+        self.harness.base.clock.at += timedelta(seconds=1)  # the time of a download tells which version it returned
         await self.send("POST /certificate/renew?owner=alice", {"name": "mail"})
         await self.send("DELETE /certificate/www?owner=alice")
         await self.rename("mail", "www")
@@ -148,7 +148,7 @@ class Installation:
 
         async def can_order():
             response, _ = await client.order("caddy.example.com", issuer="ca")
-            return response.status_code == 201 and not self.world.ca.has_revoked(chain)
+            return response.status_code == 201 and not self.harness.ca.has_revoked(chain)
 
         self.probes["caddy.example.com"] = can_order
 
@@ -157,14 +157,16 @@ class Installation:
 
     async def can_renew(self, certificate):
         try:
-            await self.world.certificates.renew(certificate.id, "test", quiet=True)
+            await self.harness.certificates.renew(certificate.id, "test", quiet=True)
         except AcmeManagerError:
             return False
         return True
 
     async def list_broken(self):
         """Renew the certificates, whose probes come first, and then let each client get the new version."""
-        self.serials = {certificate.name: certificate.serial for certificate in self.world.state.certificates.records()}
+        self.serials = {
+            certificate.name: certificate.serial for certificate in self.harness.state.certificates.records()
+        }
         return {name for name, probe in self.probes.items() if not await probe()}
 
     async def preview(self, action, objects):
@@ -197,8 +199,8 @@ async def move_certificate(route, body, site):
 
 
 async def delete_team(site):
-    enrollment = site.world.services.access.host_enrollment
-    certificate = site.world.state.certificates.get("alice/www")
+    enrollment = site.harness.services.access.host_enrollment
+    certificate = site.harness.state.certificates.get("alice/www")
     await enrollment.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
     (command,) = await enrollment.commands.list_open_commands()
     site.probes[command.id] = enrollment.commands.list_open_commands
@@ -244,25 +246,25 @@ PERFORMERS = {
 @asynccontextmanager
 async def open_installation(seed):
     async with open_acme_test_server(lookup=MemoryLookup({}, ["example.com"]), clock=MovableClock()) as server:
-        deps = server.world.base
+        deps = server.harness.base
         use_memory_dns(deps)
-        test_issuer = ConfiguredIssuer(deps.context.settings.issuers["test"], server.world.ca)  # with HTTP-01
+        test_issuer = ConfiguredIssuer(deps.context.settings.issuers["test"], server.harness.ca)  # with HTTP-01
         deps.issuers.replace_all({"test": test_issuer})
-        with server.world.services.activity.reports.subscribed():
+        with server.harness.services.activity.reports.subscribed():
             site = Installation(server, random.Random(seed))
             await site.populate()
             yield site
 
 
-async def finish_bulk_revocations(world):
+async def finish_bulk_revocations(harness):
     """Run the revocations. A key replacement takes effect with the observer's renewal."""
-    with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
+    with harness.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
         pass
     idle_renewals = SimpleNamespace(is_running=True, is_ari_refresh_pending=lambda _: False)
-    runner = make_runner(world, idle_renewals, CollectorRegistry())
+    runner = make_runner(harness, idle_renewals, CollectorRegistry())
     with trio.fail_after(30):
         async with runner.run_during_leader_term():
-            while any(map(world.state.is_scheduled_for_revocation, world.state.certificates.records())):
+            while any(map(harness.state.is_scheduled_for_revocation, harness.state.certificates.records())):
                 await runner.check_open_operations()
                 await trio.sleep(0.01)
 
@@ -270,7 +272,7 @@ async def finish_bulk_revocations(world):
 async def list_unannounced_damage(action, seed):
     async with open_installation(f"{action} {seed}") as site:
         preview = json.dumps(await PERFORMERS[action](site))
-        await finish_bulk_revocations(site.world)
+        await finish_bulk_revocations(site.harness)
         broken = await site.list_broken()
     assert broken
     return {name for name in broken if name not in preview}
@@ -290,8 +292,8 @@ async def test_preview_follows_renamed_and_recreated_certificates(action, seed):
     async with open_installation(f"{action} {seed}") as site:
         await site.reuse_names()
         preview = json.dumps(await PERFORMERS[action](site))
-        await finish_bulk_revocations(site.world)
-        broken = {client for client, pem in site.downloads.items() if site.world.ca.has_revoked(pem)}
+        await finish_bulk_revocations(site.harness)
+        broken = {client for client, pem in site.downloads.items() if site.harness.ca.has_revoked(pem)}
     if action == "revoke host":  # a shared certificate is revoked only after its key replacement
         assert "alice/www" in json.dumps(json.loads(preview)["certificates"])
     else:
@@ -322,7 +324,7 @@ async def test_key_compromise_includes_the_predecessor_after_a_rename(reason, is
         preview = json.dumps(await site.preview("revoke", {"certificates": ["alice/web"]}))
         assert ("Deleted certificates" in preview) != is_restored
         await site.send(f"DELETE /certificate/web?owner=alice&revoke=true&reason={reason}")
-        assert site.world.ca.has_revoked(site.downloads["script-www"]) == is_revoked
+        assert site.harness.ca.has_revoked(site.downloads["script-www"]) == is_revoked
 
 
 async def test_observer_notices_a_missing_relation(monkeypatch):
@@ -339,15 +341,15 @@ def test_every_action_is_performed():
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_lock_out_spares_an_unrelated_certificate_with_the_id_of_a_bound_certificate(is_replaced):
     async with open_api() as api:
-        bound = (await api.world.certificates.request(ALICE, certificate_params(name="www"))).certificate
+        bound = (await api.harness.certificates.request(ALICE, certificate_params(name="www"))).certificate
         params = token_params(username="alice", domains=(bound.domain,))
-        _, bearer = await api.world.tokens.create_token(params, (bound.ref,), host="web")
+        _, bearer = await api.harness.tokens.create_token(params, (bound.ref,), host="web")
         await api.client.post(
             "/api/v1/certificate/report", json={"host": "web"}, headers={"Authorization": f"Bearer {bearer}"}
         )
         if is_replaced:
             await api.client.delete("/api/v1/certificate/www?owner=alice", headers=ADMIN)
-            await api.world.certificates.request(ALICE, certificate_params(name="www", domain="other.example"))
+            await api.harness.certificates.request(ALICE, certificate_params(name="www", domain="other.example"))
         plan = await api.services.host_access.plan_lock_out("alice", "web")
     assert [(used.certificate.ref, used.is_deleted) for used in plan.certificates] == [(bound.ref, is_replaced)]
 
@@ -414,7 +416,7 @@ async def test_every_declared_effect_has_a_reader(monkeypatch):
 
 
 async def renew_solo(site):
-    site.world.base.clock.at += timedelta(seconds=5)
+    site.harness.base.clock.at += timedelta(seconds=5)
     await site.send("POST /certificate/renew?owner=alice", {"name": "solo"})
 
 
@@ -432,13 +434,13 @@ async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(late
                 await site.download("other", "solo", (await site.create_token("script"))[1])
             elif later_callers == "same script":
                 await site.download("script", "solo", script)
-        await site.world.services.activity.fetches.flush()
-        site.world.base.clock.at = parse_leaf_certificate(earlier).not_after - timedelta(days=7)
+        await site.harness.services.activity.fetches.flush()
+        site.harness.base.clock.at = parse_leaf_certificate(earlier).not_after - timedelta(days=7)
         preview = json.dumps(await site.preview("revoke_earlier", {"certificates": ["alice/solo"]}))
         assert ('"in_use": true' in preview) == (later_callers in {"nobody", "agents"})
         assert ('"usage_unknown": true' in preview) == (later_callers == "scripts")
-        await site.world.services.cleanup.run_once()
-        assert site.world.ca.has_revoked(earlier) == (later_callers == "same script")
+        await site.harness.services.cleanup.run_once()
+        assert site.harness.ca.has_revoked(earlier) == (later_callers == "same script")
 
 
 @pytest.mark.parametrize(
@@ -455,7 +457,7 @@ async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(late
 async def test_preview_promises_recovery_only_if_the_acme_client_can_order_again(team, settings):
     async with open_installation(0) as site:
         await site.send(f"PUT /team/{team}", settings)
-        (certificate,) = (record for record in site.world.state.certificates.records() if record.acme_account)
+        (certificate,) = (record for record in site.harness.state.certificates.records() if record.acme_account)
         preview = json.dumps(await site.preview("delete", {"certificates": [certificate.key]}))
         await site.send(f"DELETE /certificate/{certificate.name}?owner=alice")
         assert ("No lasting outage" in preview) == await site.probes["caddy.example.com"]()

@@ -69,7 +69,7 @@ class Fleet:
         return {
             host
             for host, records in self.installed.items()
-            if any(self.api.world.ca.has_revoked(record["cert"]) for record in records.values())
+            if any(self.api.harness.ca.has_revoked(record["cert"]) for record in records.values())
         }
 
     async def list_failing_hosts(self):

@@ -11,7 +11,7 @@ from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.impact.effects import ACTIONS, EFFECTS
 from acme_manager.services.state.references import ReferenceSource, RelationIndex
 from acme_manager.services.state.tables import ObservableTable
-from tests.unit.services.harness import open_world
+from tests.unit.services.harness import open_harness
 
 
 def test_every_kind_says_what_it_refers_to():
@@ -39,9 +39,9 @@ async def test_every_relation_has_exactly_one_source():
         if isinstance(declaration.references, Mapping):
             declared += declaration.references
     assert len(declared) == len(set(declared))
-    async with open_world() as world:
+    async with open_harness() as harness:
         for relation in Relation:
-            assert await world.base.references.find_keys(relation, "missing") == []
+            assert await harness.base.references.find_keys(relation, "missing") == []
 
 
 def test_index_matches_a_table_that_changes_during_and_after_an_interrupted_build():

@@ -149,11 +149,11 @@ async def test_key_of_a_pending_csr_is_only_lost_by_cancellation(monkeypatch):
 async def test_certificate_for_a_pending_csr_can_be_imported_after_a_restore():
     async with open_buyer() as buyer:
         csr = await buyer.get_csr(**NAMES)
-        deps = buyer.api.world.base
+        deps = buyer.api.harness.base
         prefixes = {"certificate_prefix": deps.certificate_prefix, "token_prefix": deps.token_prefix}
-        backup = await create_backup_bytes(buyer.api.world.storage, prefixes)
+        backup = await create_backup_bytes(buyer.api.harness.storage, prefixes)
     async with open_buyer() as buyer:
-        await restore(backup, buyer.api.world.storage, prefixes, replacing=True)
+        await restore(backup, buyer.api.harness.storage, prefixes, replacing=True)
         await buyer.upload(sign_csr(csr), CA_BUNDLE)
 
 
@@ -201,7 +201,7 @@ async def test_switch_needs_the_rights_for_the_new_issuer_and_a_successful_order
         await buyer.send("POST", "certificate/automate", 403, name="shop", issuer="test")
         await buyer.admin.send("PUT", "team/alice", 204, issuers=["imported", "test"])
         with monkeypatch.context() as broken:
-            broken.setattr(buyer.api.world.ca, "_before", refuse)
+            broken.setattr(buyer.api.harness.ca, "_before", refuse)
             await buyer.send("POST", "certificate/automate", 500, name="shop", issuer="test")
         assert await buyer.fetch() == imported
 
@@ -292,7 +292,7 @@ async def test_certificates_that_share_a_leaked_key_are_marked(reason, is_bulk):
 
 async def test_nothing_is_stored_while_older_nodes_run(monkeypatch):
     async with open_buyer() as buyer:
-        monkeypatch.setattr(buyer.api.world.cluster, "get_data_format", lambda: formats.IMPORTED_CERTIFICATES - 1)
+        monkeypatch.setattr(buyer.api.harness.cluster, "get_data_format", lambda: formats.IMPORTED_CERTIFICATES - 1)
         await buyer.send("POST", "csrs", 409, **NAMES)
         await buyer.send("POST", "certificate", 409, **HOST_REQUEST, csr=OWN_CSR)
         await buyer.send("POST", "certificate", 400, **NAMES, issuer="test", renewal_note="Ask Pat")
@@ -341,7 +341,7 @@ async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatc
         monkeypatch.setattr(services.issuers, "is_private_ca", lambda name: name == "test")
         leaf = sign_csr(await buyer.get_csr(**NAMES))
         serial = f"{x509.load_pem_x509_certificate(leaf).serial_number:x}"
-        RevokedSerials(buyer.api.world.base).record_serial(serial, "test", EXPIRY)
+        RevokedSerials(buyer.api.harness.base).record_serial(serial, "test", EXPIRY)
         problem = await buyer.upload(leaf, CA_BUNDLE, status=400, allow_in_use=True)
         assert "has revoked this certificate" in problem["detail"]
 

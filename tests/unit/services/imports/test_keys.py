@@ -117,10 +117,10 @@ async def test_recreated_name_gets_no_key_of_the_deleted_certificate_even_after_
         for leaf in deleted_leaves:
             await assert_key_is_missing(buyer, leaf)
 
-        deps = buyer.api.world.base
+        deps = buyer.api.harness.base
         prefixes = {"certificate_prefix": deps.certificate_prefix, "token_prefix": deps.token_prefix}
-        backup = await create_backup_bytes(buyer.api.world.storage, prefixes)
-        await restore(backup, buyer.api.world.storage, prefixes, replacing=True)
+        backup = await create_backup_bytes(buyer.api.harness.storage, prefixes)
+        await restore(backup, buyer.api.harness.storage, prefixes, replacing=True)
         for leaf in deleted_leaves:
             await assert_key_is_missing(buyer, leaf)
         await buyer.upload(own_leaf, accept_warnings=True)

@@ -14,8 +14,8 @@ from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buye
 from tests.unit.services.notifications.harness import make_dispatcher, scene
 
 
-async def buy(world, name, days, **options):
-    imports = world.services.imports
+async def buy(harness, name, days, **options):
+    imports = harness.services.imports
     pending = await imports.csrs.get_or_create(ALICE, CsrParams(name=name, domain=f"{name}.example.com"))
     chain = sign_csr(pending.csr, end=NOW + timedelta(days=days)) + CA_BUNDLE
     await imports.importer.import_files(ALICE, [UploadedFile("chain", chain)], "", ImportOptions(name=name, **options))
@@ -23,7 +23,7 @@ async def buy(world, name, days, **options):
 
 async def test_each_certificate_has_its_own_reminders_with_its_note():
     async with scene(owners=("alice",)) as site:
-        dispatcher = make_dispatcher(site.world)
+        dispatcher = make_dispatcher(site.harness)
 
         async def list_reminders(days_left):
             site.box.post_bodies.clear()
@@ -32,8 +32,8 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
             await site.after(dispatcher, hours=2)
             return [body for body in site.box.post_bodies if "Manual renewal due" in body]
 
-        await buy(site.world, "shop", 100, renewal_note="Order 4711 in the portal")
-        await buy(site.world, "mail", 100, renewal_note="Ask Pat", renewal_days="10")
+        await buy(site.harness, "shop", 100, renewal_note="Order 4711 in the portal")
+        await buy(site.harness, "mail", 100, renewal_note="Ask Pat", renewal_days="10")
         assert await list_reminders(46) == []
         (first,) = await list_reminders(45)
         assert "Order 4711 in the portal" in first
@@ -41,7 +41,7 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
         assert "Order 4711 in the portal" in urgent
         assert any("Ask Pat" in reminder for reminder in await list_reminders(10))
 
-        await buy(site.world, "shop", 300)
+        await buy(site.harness, "shop", 300)
         assert any("resolved" in reminder.lower() and "shop" in reminder for reminder in await list_reminders(9))
 
 
@@ -72,7 +72,7 @@ async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_
     notifications = []
     async with open_buyer() as buyer:
         services = buyer.api.services
-        dispatcher = make_dispatcher(buyer.api.world, notifications.append)
+        dispatcher = make_dispatcher(buyer.api.harness, notifications.append)
 
         async def list_new_titles():
             notifications.clear()

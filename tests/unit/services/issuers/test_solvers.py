@@ -33,7 +33,7 @@ from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
 from tests.integration.issuance.helpers import SystemClock
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.harness import ALICE, FixedClock, certificate_params, open_world, preflight, settings_with
+from tests.unit.services.harness import ALICE, FixedClock, certificate_params, open_harness, preflight, settings_with
 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "the-secret"}
 
@@ -331,10 +331,12 @@ def test_dns_01_and_unknown_providers_are_unaffected() -> None:
 async def run_preflight(**changes: Any) -> AsyncIterator[list[PreflightResult]]:
     ca, ways = MemoryCa(), methods(experimental=True)
     ca.said = IssuerMetadata(caa_identities=("ca.test",), account=ACCOUNT)
-    async with open_world(ca=ca) as world:
-        of_world = world.base.issuers
-        issuers = IssuerRegistry(of_world._issuers, http_solver=of_world._http_solver, dns_solver=ways.create_solver)
-        yield await preflight(world, ways.dns, issuers=issuers).check_request(ALICE, certificate_params(**changes))
+    async with open_harness(ca=ca) as harness:
+        of_harness = harness.base.issuers
+        issuers = IssuerRegistry(
+            of_harness._issuers, http_solver=of_harness._http_solver, dns_solver=ways.create_solver
+        )
+        yield await preflight(harness, ways.dns, issuers=issuers).check_request(ALICE, certificate_params(**changes))
 
 
 async def test_preflight_shows_the_record_to_create() -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from acme_manager.services.leader.preload import StatePreloader
-from tests.unit.services.harness import World
+from tests.unit.services.harness import Harness
 
 
-def preload(world: World) -> StatePreloader:
-    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot)
+def preload(harness: Harness) -> StatePreloader:
+    return StatePreloader(deps=harness.base, snapshot=harness.reconciler.snapshot)

@@ -15,21 +15,21 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.harness import (
     ALICE,
     certificate_params,
-    open_world,
+    open_harness,
     token_params,
 )
 from tests.unit.services.leader.preloader import preload
 
 
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.request(ALICE, certificate_params(name="gone"))
-        _, bearer = await world.tokens.create_token(token_params())
-    storage, cluster = world.storage, SingleNode()
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.request(ALICE, certificate_params(name="gone"))
+        _, bearer = await harness.tokens.create_token(token_params())
+    storage, cluster = harness.storage, SingleNode()
     cluster.leading = False
     storage.fail_next = [StorageUnavailable("not yet")] * 2
-    async with open_world(storage, load=False, lead=False, cluster=cluster) as late:
+    async with open_harness(storage, load=False, lead=False, cluster=cluster) as late:
         with trio.fail_after(20), capture_logs() as logs:
             await preload(late).run_until_loaded()
         assert [str(line["error"]) for line in logs if "error" in line] == ["not yet"]
@@ -49,11 +49,11 @@ async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock:
 
 
 async def test_preloaded_entries_missing_from_the_leader_are_dropped() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        await world.tokens.create_token(token_params())
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.tokens.create_token(token_params())
     cluster = SingleNode()
-    async with open_world(world.storage, load=False, lead=False, cluster=cluster) as late:
+    async with open_harness(harness.storage, load=False, lead=False, cluster=cluster) as late:
         await preload(late).load_from_storage()
         assert len(late.state.tokens) == len(late.state.certificates) == 1
         cluster.put("complete", b"1.1")
@@ -63,9 +63,9 @@ async def test_preloaded_entries_missing_from_the_leader_are_dropped() -> None:
 
 @pytest.mark.parametrize("leading", [True, False])
 async def test_preload_skips_storage_when_state_is_loaded(leading: bool) -> None:
-    async with open_world() as world:
-        world.cluster.leading = leading
+    async with open_harness() as harness:
+        harness.cluster.leading = leading
         unused_error = StorageUnavailable("any call to storage consumes this error")
-        world.storage.fail_next = [unused_error]
-        await preload(world).run_until_loaded()
-        assert world.storage.fail_next == [unused_error]
+        harness.storage.fail_next = [unused_error]
+        await preload(harness).run_until_loaded()
+        assert harness.storage.fail_next == [unused_error]

@@ -22,7 +22,7 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.limits.order_limits import OrderRateLimiter
-from tests.unit.services.harness import ALICE, MovableClock, World, open_world
+from tests.unit.services.harness import ALICE, Harness, MovableClock, open_harness
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com")
@@ -31,19 +31,19 @@ REJECTION = AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier",
 
 @attrs.frozen
 class _Setting:
-    world: World
+    harness: Harness
     clock: MovableClock
 
     @property
     def limits(self) -> OrderRateLimiter:
-        return self.world.rate_limits
+        return self.harness.rate_limits
 
     def order(
         self, certificate: Certificate = CERTIFICATE, fails: Exception | None = None, *, placed: bool = True
     ) -> None:
         with self.limits.counting_order(ALICE, certificate):
             if placed:
-                self.world.progress.publish_step(certificate.id, IssuanceStep.PRESENTED)
+                self.harness.progress.publish_step(certificate.id, IssuanceStep.PRESENTED)
             if fails is not None:
                 raise fails
 
@@ -54,8 +54,8 @@ class _Setting:
 @asynccontextmanager
 async def _setting(common: CommonConfig = LIMITED) -> AsyncIterator[_Setting]:
     clock = MovableClock()
-    async with open_world(common=common, clock=clock) as world:
-        yield _Setting(world, clock)
+    async with open_harness(common=common, clock=clock) as harness:
+        yield _Setting(harness, clock)
 
 
 async def test_one_order_too_many_is_refused_until_the_window_ends() -> None:
@@ -66,7 +66,7 @@ async def test_one_order_too_many_is_refused_until_the_window_ends() -> None:
             at.order()
         assert refused.value.retry_after == 1
         labels = {"issuer": "test", "owner": "alice", "operation": "create"}
-        assert at.world.registry.get_sample_value("acme_manager_rate_limit_blocked_total", labels) == 1
+        assert at.harness.registry.get_sample_value("acme_manager_rate_limit_blocked_total", labels) == 1
         at.clock.at += timedelta(seconds=1)
         at.order()
         assert at.counts() == [1]
@@ -152,7 +152,7 @@ async def test_a_token_may_have_limits_of_its_own() -> None:
         caller = attrs.evolve(ALICE, rate_limit_window="24h", rate_limit_max_requests=2)
         for _ in range(2):
             with at.limits.counting_order(caller, CERTIFICATE):
-                at.world.progress.publish_step(CERTIFICATE.id, IssuanceStep.PRESENTED)
+                at.harness.progress.publish_step(CERTIFICATE.id, IssuanceStep.PRESENTED)
             at.clock.at += timedelta(hours=2)
         with (
             pytest.raises(RateLimited, match="retry after 72000s"),
@@ -164,27 +164,27 @@ async def test_a_token_may_have_limits_of_its_own() -> None:
 async def test_slot_stays_taken_if_the_node_loses_leadership() -> None:
     async with _setting() as at:
         async with _never_placed(at):
-            at.world.cluster.leading = False
+            at.harness.cluster.leading = False
         assert at.counts() == [1]
 
 
 async def test_counts_are_removed_when_no_token_window_covers_them() -> None:
     async with _setting() as at:
-        at.world.state.tokens.publish("slow", attrs.evolve(ALICE, id="slow", rate_limit_window="24h"))
-        at.world.state.tokens.publish("odd", attrs.evolve(ALICE, id="odd", rate_limit_window="a while"))
+        at.harness.state.tokens.publish("slow", attrs.evolve(ALICE, id="slow", rate_limit_window="24h"))
+        at.harness.state.tokens.publish("odd", attrs.evolve(ALICE, id="odd", rate_limit_window="a while"))
         at.order()
         at.order(replace(CERTIFICATE, owner="bob"))
         for hours, left in ((0.5, ["alice", "bob"]), (1, ["alice"]), (23, [])):
             at.clock.at += timedelta(hours=hours)
             await at.limits.remove_expired_counts()
             assert [usage.owner for usage in at.limits.list()] == left
-        assert list(at.world.cluster.items("ratelimit/")) == []
+        assert list(at.harness.cluster.items("ratelimit/")) == []
 
 
 @pytest.mark.parametrize("value", [b"{", b"[]", b"7", b'{"owner":"alice"}'])
 async def test_unreadable_count_is_ignored(value: bytes) -> None:
     async with _setting() as at:
-        at.world.cluster.put("ratelimit/alice/test/example.com", value)
+        at.harness.cluster.put("ratelimit/alice/test/example.com", value)
         assert at.counts() == []
         at.order()
         assert at.counts() == [1]
@@ -192,14 +192,14 @@ async def test_unreadable_count_is_ignored(value: bytes) -> None:
 
 async def test_rollback_under_running_nodes_does_not_reset_the_limit() -> None:
     async with _setting() as setting:
-        world = setting.world
+        harness = setting.harness
         folder = "certificates/.acme-manager/order-counts"
         setting.order()
-        await world.base.collections.flush()
-        (path,) = await world.storage.list(folder)
-        await world.storage.purge(path)
-        world.cluster.storage.rolled_back = True
-        await world.base.collections.reconcile(after_rollback=True)
-        assert await world.storage.list(folder)
+        await harness.base.collections.flush()
+        (path,) = await harness.storage.list(folder)
+        await harness.storage.purge(path)
+        harness.cluster.storage.rolled_back = True
+        await harness.base.collections.reconcile(after_rollback=True)
+        assert await harness.storage.list(folder)
         with pytest.raises(RateLimited):
             setting.order()

@@ -14,32 +14,32 @@ from acme_manager.errors import (
     RateLimited,
     StorageUnavailable,
 )
-from tests.unit.services.harness import ALICE, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, Harness, certificate_params, open_harness
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 
 
-def _counts(world: World) -> list[int]:
-    return [usage.request_count for usage in world.rate_limits.list()]
+def _counts(harness: Harness) -> list[int]:
+    return [usage.request_count for usage in harness.rate_limits.list()]
 
 
 async def test_create_and_recreate_share_a_window_and_other_actions_are_not_counted() -> None:
-    async with open_world(common=LIMITED) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(common=LIMITED) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
-            await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.update(ALICE, certificate_params(labels="a=b"))
-        await world.certificates.renew(first.certificate.id, "it is time")
+            await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.update(ALICE, certificate_params(labels="a=b"))
+        await harness.certificates.renew(first.certificate.id, "it is time")
         with pytest.raises(RateLimited):
-            await world.certificates.update(ALICE, certificate_params(san="b.example.com"))
+            await harness.certificates.update(ALICE, certificate_params(san="b.example.com"))
         with pytest.raises(RateLimited):
-            await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="example.com"))
-        await world.removal.delete(first.certificate.id, revoke=True)
+            await harness.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="example.com"))
+        await harness.removal.delete(first.certificate.id, revoke=True)
         with pytest.raises(RateLimited):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         labels = {"issuer": "test", "owner": "alice"}
         for operation, times in (("create", 1), ("update", 2)):
-            blocked = world.registry.get_sample_value(
+            blocked = harness.registry.get_sample_value(
                 "acme_manager_rate_limit_blocked_total", {**labels, "operation": operation}
             )
             assert blocked == times
@@ -52,11 +52,11 @@ async def test_identical_concurrent_requests_share_one_slot_and_others_are_refus
         await trio.sleep(0.01)
 
     results: list[str] = []
-    async with open_world(common=LIMITED, before=slowly) as world, trio.open_nursery() as nursery:
+    async with open_harness(common=LIMITED, before=slowly) as harness, trio.open_nursery() as nursery:
 
         async def ask(san: str) -> None:
             try:
-                await world.certificates.request(ALICE, certificate_params(san=san))
+                await harness.certificates.request(ALICE, certificate_params(san=san))
                 results.append("issued")
             except (OperationInProgress, RateLimited) as error:
                 results.append(type(error).__name__)
@@ -66,8 +66,8 @@ async def test_identical_concurrent_requests_share_one_slot_and_others_are_refus
         for san in ("", "", "b.example.com"):
             nursery.start_soon(ask, san)
     assert sorted(results) == ["OperationInProgress", "issued", "issued", "issued"]
-    assert len(world.ca.placed) == 1
-    assert _counts(world) == [1]
+    assert len(harness.ca.placed) == 1
+    assert _counts(harness) == [1]
 
 
 async def test_a_request_that_reaches_no_ca_costs_nothing() -> None:
@@ -75,21 +75,21 @@ async def test_a_request_that_reaches_no_ca_costs_nothing() -> None:
         if step == "order":
             raise IssuerUnavailable("away")
 
-    async with open_world(common=LIMITED, before=away) as world:
+    async with open_harness(common=LIMITED, before=away) as harness:
         for _ in range(2):
             with pytest.raises(IssuerUnavailable):
-                await world.certificates.request(ALICE, certificate_params())
-        assert _counts(world) == []
+                await harness.certificates.request(ALICE, certificate_params())
+        assert _counts(harness) == []
 
 
 async def test_request_during_a_storage_outage_is_not_counted() -> None:
-    async with open_world(common=attrs.evolve(LIMITED, rate_limit_max_requests=2)) as world:
-        await world.certificates.request(ALICE, certificate_params(name="n"))
-        world.storage.down = StorageUnavailable("sealed")
+    async with open_harness(common=attrs.evolve(LIMITED, rate_limit_max_requests=2)) as harness:
+        await harness.certificates.request(ALICE, certificate_params(name="n"))
+        harness.storage.down = StorageUnavailable("sealed")
         for _ in range(2):
             with pytest.raises(StorageUnavailable):
-                await world.certificates.update(ALICE, certificate_params(name="n", san="b.example.com"))
-        assert _counts(world) == [1]
+                await harness.certificates.update(ALICE, certificate_params(name="n", san="b.example.com"))
+        assert _counts(harness) == [1]
 
 
 async def test_retry_for_a_running_order_is_not_rate_limited() -> None:
@@ -99,12 +99,12 @@ async def test_retry_for_a_running_order_is_not_rate_limited() -> None:
         if step == "finalize" and failing:
             raise IssuerUnavailable("busy")
 
-    async with open_world(common=LIMITED, before=before) as world:
+    async with open_harness(common=LIMITED, before=before) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         failing = False
         with pytest.raises(RateLimited):
-            await world.certificates.request(ALICE, certificate_params(san="b.example.com"))
-        await world.certificates.request(ALICE, certificate_params())
-        assert len(world.ca.resumed) == 1
-        assert _counts(world) == [1]
+            await harness.certificates.request(ALICE, certificate_params(san="b.example.com"))
+        await harness.certificates.request(ALICE, certificate_params())
+        assert len(harness.ca.resumed) == 1
+        assert _counts(harness) == [1]

@@ -15,25 +15,25 @@ from acme_manager.errors import NoQuorum
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from tests.fakes.single_node import SingleNode
 from tests.support.servers.mailbox import SECRET, Mailbox, mailbox
-from tests.unit.services.harness import NOW, MovableClock, World, open_world
+from tests.unit.services.harness import NOW, Harness, MovableClock, open_harness
 
 
-def make_dispatcher(world: World, log: Callable[[Notification], None] = lambda _: None) -> NotificationDispatcher:
+def make_dispatcher(harness: Harness, log: Callable[[Notification], None] = lambda _: None) -> NotificationDispatcher:
     """Create the dispatcher of a node that has just started or become leader."""
-    services = world.services
+    services = harness.services
     return NotificationDispatcher(
         alerts=services.alerts.collector,
         plans=services.renewal.plans,
-        silencer=world.services.silencer,
+        silencer=harness.services.silencer,
         notifier=services.notifier,
-        deps=world.base,
+        deps=harness.base,
         record_in_audit_log=log,
     )
 
 
 @attrs.frozen(kw_only=True)
 class Scene:
-    world: World
+    harness: Harness
     box: Mailbox
     clock: MovableClock
 
@@ -53,11 +53,11 @@ async def scene(**receiver: Any) -> AsyncIterator[Scene]:
     clock = MovableClock()
     async with mailbox() as box:
         receiver_config = NotificationReceiver(**{"name": "hook", "to": box.hook, "signing_secret": SECRET, **receiver})
-        async with open_world(
+        async with open_harness(
             common=CommonConfig(notifications=(receiver_config,)), clock=clock, cluster=Ring()
-        ) as world:
-            with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
-                yield Scene(world=world, box=box, clock=clock)
+        ) as harness:
+            with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+                yield Scene(harness=harness, box=box, clock=clock)
 
 
 class Ring(SingleNode):

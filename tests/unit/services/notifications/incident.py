@@ -26,14 +26,14 @@ def publish_certificate(site: Site, owner: str, domain: str, days_left: float, c
         expires=format_go_time(NOW + timedelta(days=days_left)),
         **fields,
     )
-    site.api.world.state.publish_certificate(certificate)
+    site.api.harness.state.publish_certificate(certificate)
     if cause:
         failure = RenewalState(leaf=serial, retry_at=NOW, failures=3, error="failed", cause=cause)
-        site.api.world.state.publish_renewal_state(certificate.key, failure)
+        site.api.harness.state.publish_renewal_state(certificate.key, failure)
 
 
 def start_incident(site: Site) -> None:
-    site.api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+    site.api.harness.issuer_health.record_check("test", IssuerUnavailable("no response"))
     publish_certificate(site, "alice", "expired.shop.test", -1, "ca_unavailable")
     publish_certificate(site, "bob", "soon.blog.test", 0.5, "ca_unavailable")
     publish_certificate(site, "alice", "a.zone.test", 20, "dns")

@@ -37,7 +37,7 @@ class Site:
     def __init__(self, api: Api, clock: MovableClock) -> None:
         self.api = api
         self.clock = clock
-        self.dispatcher = make_dispatcher(api.world)
+        self.dispatcher = make_dispatcher(api.harness)
         self.headers = {ADMINISTRATORS: ADMIN} | {owner: api.token(*Scope, username=owner) for owner in OWNERS}
         self.sent: list[tuple[str, Notification]] = []
 
@@ -54,17 +54,17 @@ class Site:
         return await self.call("POST", f"alerts/{alert['id']}/silence", caller, status, **body)
 
     async def set_level(self, owner: str, domain: str, level: int) -> None:
-        world = self.api.world
+        harness = self.api.harness
         key = f"{owner}/test/{domain}"
-        if world.state.certificates.get(key) is None:
-            await world.certificates.request(attrs.evolve(ALICE, username=owner), certificate_params(domain=domain))
-        certificate = world.state.certificates.get(key)
+        if harness.state.certificates.get(key) is None:
+            await harness.certificates.request(attrs.evolve(ALICE, username=owner), certificate_params(domain=domain))
+        certificate = harness.state.certificates.get(key)
         expires = format_go_time(NOW + timedelta(days=DAYS_LEFT[level]))
-        world.state.publish_certificate(replace(certificate, expires=expires))
+        harness.state.publish_certificate(replace(certificate, expires=expires))
         renewal = RenewalState(leaf=certificate.fingerprint)
         if level != HEALTHY:
             renewal = replace(renewal, retry_at=NOW, error="no zone", cause="unknown_zone", cure="person", failures=1)
-        world.state.publish_renewal_state(key, renewal)
+        harness.state.publish_renewal_state(key, renewal)
 
     async def dispatch(self, minutes: int = 0) -> set[tuple[str, str]]:
         """Return the receiver and the last word of the alert's key, for each notification of an active alert."""
@@ -75,11 +75,11 @@ class Site:
 
     async def restart(self) -> None:
         """Continue as a leader that has only storage."""
-        world = self.api.world
-        for key, _ in list(world.cluster.items("silence/")):
-            world.cluster.remove(key)
-        self.dispatcher = make_dispatcher(world)
-        await world.base.collections.reconcile(after_rollback=False)
+        harness = self.api.harness
+        for key, _ in list(harness.cluster.items("silence/")):
+            harness.cluster.remove(key)
+        self.dispatcher = make_dispatcher(harness)
+        await harness.base.collections.reconcile(after_rollback=False)
 
 
 @asynccontextmanager

@@ -24,7 +24,7 @@ from acme_manager.services.notifications import notifier
 from acme_manager.services.notifications.dispatcher import format_monthly_digest_lines
 from acme_manager.services.runtime.readiness import HealthResults
 from tests.support.servers.mailbox import SECRET, mailbox
-from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, MovableClock, certificate_params, open_harness
 from tests.unit.services.notifications.harness import make_dispatcher, scene
 
 KEY = "certificates/.acme-manager/notifications"
@@ -32,24 +32,26 @@ KEY = "certificates/.acme-manager/notifications"
 
 async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash() -> None:
     async with scene() as now:
-        first = make_dispatcher(now.world)
+        first = make_dispatcher(now.harness)
         assert await now.after(first) == []
         failed = [
-            family_sample for family in now.world.services.notifier.failed.collect() for family_sample in family.samples
+            family_sample
+            for family in now.harness.services.notifier.failed.collect()
+            for family_sample in family.samples
         ]
         assert ({"receiver": "hook"}, 0) in [(sample.labels, sample.value) for sample in failed]
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         assert await now.after(first, minutes=1) == []
         now.box.unheard = "Issuer"
         assert await now.after(first, minutes=15) == ["Issuer test is unavailable"]
         now.box.unheard = "-"
-        now.world.services.notifier.last.clear()
-        second = make_dispatcher(now.world)  # the first leader was killed before the delivery was confirmed
+        now.harness.services.notifier.last.clear()
+        second = make_dispatcher(now.harness)  # the first leader was killed before the delivery was confirmed
         assert await now.after(second, minutes=1) == ["Issuer test is unavailable"]
         assert len(set(now.box.posts)) == 1
         assert await now.after(second, days=1) == []
-        now.world.issuer_health.record_check("test", None)
-        third = make_dispatcher(now.world)
+        now.harness.issuer_health.record_check("test", None)
+        third = make_dispatcher(now.harness)
         assert await now.after(third, minutes=1) == []
         assert await now.after(third, minutes=15) == ["Resolved: Issuer test is unavailable"]
         assert await now.after(third, days=3) == []
@@ -57,13 +59,13 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
 
 async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_sent() -> None:
     async with scene() as now:
-        first, second = make_dispatcher(now.world), make_dispatcher(now.world)
+        first, second = make_dispatcher(now.harness), make_dispatcher(now.harness)
         assert await now.after(first) == []
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         assert await now.after(second, minutes=1) == []
         assert await now.after(second, minutes=15) == ["Issuer test is unavailable"]
-        now.world.issuer_health.record_check("test", None)
-        now.world.cluster.term += 1
+        now.harness.issuer_health.record_check("test", None)
+        now.harness.cluster.term += 1
         assert await now.after(first, minutes=1) == []
         assert await now.after(first, minutes=15) == ["Resolved: Issuer test is unavailable"]
 
@@ -72,11 +74,11 @@ async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_
 async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with scene() as now:
         if fault == "unreadable":
-            await now.world.storage.put(KEY, {"ledgers": "{"}, expected=0)
+            await now.harness.storage.put(KEY, {"ledgers": "{"}, expected=0)
         else:
             monkeypatch.setattr("acme_manager.services.collections.stored._MAX_RECORD_BYTES", 10)
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        node = make_dispatcher(now.world)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node = make_dispatcher(now.harness)
         assert await now.after(node) == []
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         assert await now.after(node, minutes=15) == []
@@ -84,9 +86,9 @@ async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypa
 
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
-    async with open_world(clock=clock) as world:
-        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
-            issued = (await world.certificates.request(ALICE, certificate_params())).certificate
+    async with open_harness(clock=clock) as harness:
+        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+            issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
             for fingerprint, titles in (
                 ("before", ["web-1 serves an old certificate"]),
                 (issued.fingerprint, ["Resolved: web-1 serves an old certificate"]),
@@ -94,26 +96,26 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
                 has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
                 for _ in range(6):
                     clock.at += timedelta(hours=1)
-                    world.services.activity.reports.accept_report(
+                    harness.services.activity.reports.accept_report(
                         "alice", AgentHostReport(host="web-1", certificates=(has,))
                     )
-                    await make_dispatcher(world, noted.append).send_due_notifications()  # each time another one
+                    await make_dispatcher(harness, noted.append).send_due_notifications()  # each time another one
                 assert [notification.title for notification in noted] == titles
                 noted.clear()
 
 
 async def test_one_node_notifies_without_a_leader_and_next_leader_sends_the_resolution() -> None:
     async with scene() as now:
-        now.world.cluster.leading = False
-        first, other = make_dispatcher(now.world), make_dispatcher(now.world)
+        now.harness.cluster.leading = False
+        first, other = make_dispatcher(now.harness), make_dispatcher(now.harness)
         assert await now.after(first) == await now.after(other) == []
         assert await now.after(first, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, minutes=1) == []
-        now.world.cluster.leading = True
+        now.harness.cluster.leading = True
         assert await now.after(other, minutes=1) == []
         assert await now.after(other, minutes=15) == ["Resolved: Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, hours=1) == await now.after(first) == await now.after(first, minutes=15) == []
-        now.world.cluster.leading = False
+        now.harness.cluster.leading = False
         assert await now.after(first) == await now.after(other) == []
         assert await now.after(other, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(first, minutes=1) == []
@@ -122,23 +124,23 @@ async def test_one_node_notifies_without_a_leader_and_next_leader_sends_the_reso
 async def test_missing_leader_is_notified_again_if_storage_fails_right_after_the_resolution(monkeypatch) -> None:
     title = "Quorum lost: a majority of the nodes is unreachable"
     async with scene() as now:
-        dispatcher = make_dispatcher(now.world)
-        now.world.cluster.leading = False
+        dispatcher = make_dispatcher(now.harness)
+        now.harness.cluster.leading = False
         await now.after(dispatcher)
         assert await now.after(dispatcher, minutes=15) == [title]
-        now.world.cluster.leading = True
+        now.harness.cluster.leading = True
         await now.after(dispatcher, minutes=1)
         send = notifier.Notifier.send
 
         async def send_and_lose_storage(*arguments, **options):
             outcome = await send(*arguments, **options)
-            now.world.storage.down = StorageUnavailable("sealed")
+            now.harness.storage.down = StorageUnavailable("sealed")
             return outcome
 
         monkeypatch.setattr(notifier.Notifier, "send", send_and_lose_storage)
         with pytest.raises(StorageUnavailable):
             await now.after(dispatcher, minutes=15)
-        now.world.cluster.leading = False
+        now.harness.cluster.leading = False
         await now.after(dispatcher)
         assert await now.after(dispatcher, minutes=15) == [title]
 
@@ -148,21 +150,21 @@ async def test_node_failure_stays_one_alert_across_leaders_and_nodes() -> None:
         return {"dns route53": "lego is not installed"}
 
     async with scene() as now:
-        await now.world.services.health.dependencies.run_probe(lacking)
-        node = make_dispatcher(now.world)
+        await now.harness.services.health.dependencies.run_probe(lacking)
+        node = make_dispatcher(now.harness)
         assert await now.after(node) == []
         assert await now.after(node, minutes=15) == ["DNS provider route53 can't be used (alone)"]
-        own = now.world.cluster.get("member/alone/troubles")
-        now.world.cluster.others = ["b"]
-        now.world.cluster.put("member/b/troubles", own)
-        assert await now.after(make_dispatcher(now.world), hours=1) == []
+        own = now.harness.cluster.get("member/alone/troubles")
+        now.harness.cluster.others = ["b"]
+        now.harness.cluster.put("member/b/troubles", own)
+        assert await now.after(make_dispatcher(now.harness), hours=1) == []
 
 
 async def test_node_cut_off_from_the_leader_leaves_notifying_to_the_leader() -> None:
     async with scene() as now:
-        ring = now.world.cluster
+        ring = now.harness.cluster
         ring.leading, ring.elsewhere = False, "b"
-        node = make_dispatcher(now.world)
+        node = make_dispatcher(now.harness)
         assert await now.after(node) == await now.after(node, hours=1) == []
         ring.leading, ring.elsewhere, ring.others = True, None, ["c"]
         ring.put("member/c/troubles", ring.get("member/alone/troubles"))
@@ -172,7 +174,7 @@ async def test_node_cut_off_from_the_leader_leaves_notifying_to_the_leader() -> 
 
 async def test_node_alert_is_not_resolved_when_the_node_dies() -> None:
     async with scene() as now:
-        ring, node = now.world.cluster, make_dispatcher(now.world)
+        ring, node = now.harness.cluster, make_dispatcher(now.harness)
         ring.others = ["b"]
         ring.put("member/b/troubles", msgspec.json.encode([build_runbook_alert("restart", "restart")]))
         assert await now.after(node) == []
@@ -188,19 +190,19 @@ async def test_node_alert_is_not_resolved_when_the_node_dies() -> None:
 
 async def test_quiet_hours_defer_notifications_and_drop_resolved_alerts() -> None:
     async with scene(quiet_hours=("12:00-14:00",)) as now:
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        now.world.issuer_health.record_check("bare", NoQuorum("connection refused"))
-        node = make_dispatcher(now.world)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.harness.issuer_health.record_check("bare", NoQuorum("connection refused"))
+        node = make_dispatcher(now.harness)
         assert await now.after(node) == await now.after(node, hours=1) == []
-        now.world.issuer_health.record_check("bare", None)
+        now.harness.issuer_health.record_check("bare", None)
         assert await now.after(node, minutes=10) == []
         assert await now.after(node, hours=1) == ["Issuer test is unavailable"]
 
 
 async def test_dismissed_host_is_not_reported_as_resolved() -> None:
     async with scene() as now:
-        services, node = now.world.services, make_dispatcher(now.world)
-        certificate = (await now.world.certificates.request(ALICE, certificate_params())).certificate
+        services, node = now.harness.services, make_dispatcher(now.harness)
+        certificate = (await now.harness.certificates.request(ALICE, certificate_params())).certificate
         has = InstalledCertificate(
             issuer=certificate.issuer, domain=certificate.domain, fingerprint=certificate.fingerprint
         )
@@ -215,12 +217,12 @@ async def test_dismissed_host_is_not_reported_as_resolved() -> None:
 
 async def test_owners_are_notified_in_time_of_their_own_alerts_only() -> None:
     async with scene(owners=("bob",)) as now:
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         ends = (NOW + timedelta(days=10)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
         for name, owner in (("a", "alice"), ("b", "bob")):
             token = Token(id=name, token_hash="-", username=owner, expires=ends)
-            now.world.state.tokens.put(name, token)
-        node = make_dispatcher(now.world)
+            now.harness.state.tokens.put(name, token)
+        node = make_dispatcher(now.harness)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["A token of bob expires on 4 Dec 2026"]
 
@@ -236,40 +238,40 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
 
     monkeypatch.setattr(notifier, "send_via_apprise", send)
     async with scene(to="mailto://x.example", signing_secret="") as now:
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        first = make_dispatcher(now.world)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        first = make_dispatcher(now.harness)
         await now.after(first)
         with monkeypatch.context() as older:
-            older.setattr(now.world.cluster, "get_data_format", lambda: formats.DELIVERIES - 1)
+            older.setattr(now.harness.cluster, "get_data_format", lambda: formats.DELIVERIES - 1)
             await now.after(first, minutes=15)
-            stored = (await now.world.storage.get_consistent(KEY)).value
+            stored = (await now.harness.storage.get_consistent(KEY)).value
         assert stored is not None
         assert json.loads(stored["ledgers"])["hook"].keys() == {"problems", "digest"}  # nodes of version 11 may lead
-        assert now.world.services.notifier.last["hook"].warning == "joe@x.example: 451 greylisted"
+        assert now.harness.services.notifier.last["hook"].warning == "joe@x.example: 451 greylisted"
         failed.clear()
         await now.after(first, seconds=1)  # too early, but all nodes can read the pending deliveries
         assert got == ["all"]
-        await now.after(make_dispatcher(now.world), minutes=1)
-        await now.after(make_dispatcher(now.world), hours=2)
+        await now.after(make_dispatcher(now.harness), minutes=1)
+        await now.after(make_dispatcher(now.harness), hours=2)
         assert got == ["all", "joe"]
 
 
 @pytest.mark.parametrize("leads", [True, False])
 async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeeds(leads: bool) -> None:
     async with scene() as now:
-        now.world.cluster.leading = leads
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.harness.cluster.leading = leads
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         # Every notification arrives, but no delivery is confirmed.
         node, now.box.unheard = (
-            make_dispatcher(now.world),
+            make_dispatcher(now.harness),
             "",
         )
         await now.after(node)
         got = [len(await now.after(node, minutes=minutes)) for minutes in (15, *[1] * 9)]
         assert got == [1, 1, 0, 1, 0, 0, 0, 0, 0, 0]
         now.box.unheard = "-"
-        now.world.cluster.leading = True
-        await now.world.services.notifier.send_test_message("hook", "Somebody")
+        now.harness.cluster.leading = True
+        await now.harness.services.notifier.send_test_message("hook", "Somebody")
         assert await now.after(node, seconds=1) == ["Issuer test is unavailable"]
 
 
@@ -278,10 +280,10 @@ async def test_an_address_is_remembered_while_its_file_is_empty(key: str, tmp_pa
     file = tmp_path / "secret"
     async with scene(**{key: SecretSource(str(file))}) as now:
         file.write_text(now.box.hook if key == "to" else SECRET)
-        await now.world.services.notifier.send_test_message("hook", "Somebody")
+        await now.harness.services.notifier.send_test_message("hook", "Somebody")
         file.write_text("")  # the file is being replaced, or the disk is full
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        node = make_dispatcher(now.world)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node = make_dispatcher(now.harness)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
 
@@ -290,8 +292,8 @@ async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
     file = tmp_path / "address"
     async with mailbox() as new, scene(to=SecretSource(str(file))) as now:
         file.write_text(now.box.hook)
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        node = make_dispatcher(now.world)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node = make_dispatcher(now.harness)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         file.write_text(new.hook)
@@ -302,8 +304,8 @@ async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
 
 async def test_renamed_receiver_keeps_its_delivery_state() -> None:
     async with scene() as now:
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        node, settings = make_dispatcher(now.world), now.world.base.context.settings
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node, settings = make_dispatcher(now.harness), now.harness.base.context.settings
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         [other] = (attrs.evolve(receiver, name="on-call") for receiver in settings.common.notifications)
@@ -311,13 +313,13 @@ async def test_renamed_receiver_keeps_its_delivery_state() -> None:
             attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,)))
         )
         assert [*await now.after(node), *await now.after(node, minutes=16)] == []
-        now.world.issuer_health.record_check("test", None)
+        now.harness.issuer_health.record_check("test", None)
         assert [*await now.after(node), *await now.after(node, minutes=16)] == ["Resolved: Issuer test is unavailable"]
 
 
 async def test_removed_receiver_causes_no_alert_once_others_are_notified() -> None:
     async with scene(name="left") as now:
-        notifier, settings = now.world.services.notifier, now.world.base.context.settings
+        notifier, settings = now.harness.services.notifier, now.harness.base.context.settings
         now.box.refused = ""
         assert (await notifier.send_test_message("left", "Somebody")).error
         now.box.refused = "-"
@@ -333,8 +335,8 @@ async def test_removed_receiver_causes_no_alert_once_others_are_notified() -> No
 async def test_alert_no_longer_routed_to_a_receiver_is_not_reported_as_resolved() -> None:
     async with scene(owners=("bob",)) as now:
         ends = (NOW + timedelta(days=10)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
-        now.world.state.tokens.put("b", Token(id="b", token_hash="-", username="bob", expires=ends))
-        node, settings = make_dispatcher(now.world), now.world.base.context.settings
+        now.harness.state.tokens.put("b", Token(id="b", token_hash="-", username="bob", expires=ends))
+        node, settings = make_dispatcher(now.harness), now.harness.base.context.settings
         await now.after(node)
         assert len(await now.after(node, minutes=15)) == 1
         [other] = (attrs.evolve(receiver, owners=("alice",)) for receiver in settings.common.notifications)
@@ -347,8 +349,8 @@ async def test_alert_no_longer_routed_to_a_receiver_is_not_reported_as_resolved(
 async def test_rejected_notification_does_not_block_later_notifications() -> None:
     async with scene() as now:
         for name in ("test", "bare"):
-            now.world.issuer_health.record_check(name, NoQuorum("connection refused"))
-        node, now.box.refused = make_dispatcher(now.world), "Issuer bare"
+            now.harness.issuer_health.record_check(name, NoQuorum("connection refused"))
+        node, now.box.refused = make_dispatcher(now.harness), "Issuer bare"
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         now.box.refused = "-"
@@ -364,11 +366,11 @@ async def test_alerts_notified_by_the_last_release_are_not_repeated() -> None:
     old_notification |= {"tried": NOW.timestamp() - 9000, "told": NOW.timestamp() - 9000}
     async with scene() as now:
         ledgers = {"hook": {"problems": {"issuer test": old_notification}, "digest": "2026-10"}}
-        await now.world.storage.put(KEY, {"owner": "acme-server", "ledgers": json.dumps(ledgers)}, expected=0)
-        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
-        node = make_dispatcher(now.world)
+        await now.harness.storage.put(KEY, {"owner": "acme-server", "ledgers": json.dumps(ledgers)}, expected=0)
+        now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node = make_dispatcher(now.harness)
         assert await now.after(node, hours=1) == []
-        now.world.issuer_health.record_check("test", None)
+        now.harness.issuer_health.record_check("test", None)
         assert await now.after(node, minutes=1) == []
         assert await now.after(node, minutes=15) == ["Resolved: Issuer test is unavailable"]
         assert now.box.posts[-1][1] == "5f1d0c7ab4e2936d-over"
@@ -376,21 +378,21 @@ async def test_alerts_notified_by_the_last_release_are_not_repeated() -> None:
 
 async def test_monthly_summary_is_sent_once() -> None:
     async with scene(digest=True, timezone="Europe/Berlin") as now:
-        await now.world.certificates.request(ALICE, certificate_params())
-        node = make_dispatcher(now.world)
+        await now.harness.certificates.request(ALICE, certificate_params())
+        node = make_dispatcher(now.harness)
         assert await now.after(node) == []
         assert await now.after(node, days=7) == ["Certificate summary for 2026-11"]
-        assert await now.after(node, days=1) == await now.after(make_dispatcher(now.world), days=20) == []
+        assert await now.after(node, days=1) == await now.after(make_dispatcher(now.harness), days=20) == []
 
 
 async def test_dates_use_the_receivers_time_zone() -> None:
     kiritimati = ZoneInfo("Pacific/Kiritimati")  # 14 hours ahead of UTC
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
-        plans = world.services.renewal.plans
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        plans = harness.services.renewal.plans
         plan = plans.plan_renewal(stored.certificate, NOW)
         assert plan is not None
-        lines = await format_monthly_digest_lines(world.state, plans, plan.due, None, "2026-11", kiritimati, {})
+        lines = await format_monthly_digest_lines(harness.state, plans, plan.due, None, "2026-11", kiritimati, {})
     issued, due = (line for line in lines if line.startswith("- "))
     assert NOW.astimezone(kiritimati).day != NOW.day
     assert issued.endswith(f", {day(NOW.astimezone(kiritimati))}")
@@ -409,5 +411,5 @@ async def test_test_notification_fails_if_no_incident_is_opened(monkeypatch: pyt
 
     monkeypatch.setattr("acme_manager.services.notifications.notifier.send_via_apprise", accept_only_resolutions)
     async with scene(to="pagerduty://key@token", signing_secret="") as now:
-        attempt = await now.world.services.notifier.send_test_message("hook", "Somebody")
+        attempt = await now.harness.services.notifier.send_test_message("hook", "Somebody")
     assert attempt.error == "error=400"

@@ -37,7 +37,7 @@ CHAIN_STEP = f"test/shop.test: nginx {MISSING_CHAIN_WARNING}"
 
 async def install(site, domain, **fields):
     await site.set_level("alice", domain, HEALTHY)
-    fingerprint = site.api.world.state.certificates.get(f"alice/test/{domain}").fingerprint
+    fingerprint = site.api.harness.state.certificates.get(f"alice/test/{domain}").fingerprint
     return InstalledCertificate(issuer="test", domain=domain, fingerprint=fingerprint, **fields)
 
 
@@ -168,7 +168,7 @@ async def test_outage_that_format_28_has_recorded_is_not_repeated(name, key, par
     at = NOW.timestamp()
     sent = TrackedAlert(id="1", title="", since=at, tried=at, delivered=at, parts=hashlib.sha256(part).hexdigest()[:6])
     async with open_site(monkeypatch) as site:
-        history = site.api.world.base.collections.open(SENT_NOTIFICATIONS)
+        history = site.api.harness.base.collections.open(SENT_NOTIFICATIONS)
         await history.edit("", lambda _: {"alice": NotificationState(problems={key: sent})})
         await site.restart()
         shop = await install(site, "shop.test", served=OUTAGES[name])

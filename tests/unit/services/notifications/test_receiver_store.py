@@ -19,7 +19,7 @@ from acme_manager.services.notifications.stored_receiver import StoredReceiver, 
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.support.servers.mailbox import SECRET, mailbox
-from tests.unit.services.harness import MovableClock, make_partial_deps, open_world, settings_with
+from tests.unit.services.harness import MovableClock, make_partial_deps, open_harness, settings_with
 from tests.unit.services.notifications.harness import make_dispatcher
 
 CHAT = StoredReceiver(name="chat", to="ntfys://ntfy.example.com/hidden-topic")
@@ -188,13 +188,13 @@ async def test_url_that_older_nodes_reject_is_saved_only_after_the_upgrade(url: 
 
 async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_critical() -> None:
     clock = MovableClock()
-    async with mailbox() as box, open_world(clock=clock) as world:
-        services = world.services
+    async with mailbox() as box, open_harness(clock=clock) as harness:
+        services = harness.services
         pager = StoredReceiver(
             name="pager", type=ReceiverType.WEBHOOK, to=box.hook, signing_secret=SECRET, min_severity="critical"
         )
         await services.receivers.save_receiver("pager", lambda _: pager)
-        dispatcher = make_dispatcher(world)
+        dispatcher = make_dispatcher(harness)
 
         async def dispatch_after(hours: int, *, expires_in_hours: int | None = None) -> list[str]:
             if expires_in_hours is not None:
@@ -233,10 +233,10 @@ async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
     has_unreadable_receiver: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = MovableClock()
-    async with mailbox() as box, open_world(clock=clock) as world:
-        services = world.services
+    async with mailbox() as box, open_harness(clock=clock) as harness:
+        services = harness.services
         hook = StoredReceiver(name="hook", type=ReceiverType.WEBHOOK, to=box.hook, signing_secret=SECRET)
-        dispatcher = make_dispatcher(world)
+        dispatcher = make_dispatcher(harness)
         if has_unreadable_receiver:
             monkeypatch.setattr(services.receivers, "refresh", AsyncMock(return_value=False))
 

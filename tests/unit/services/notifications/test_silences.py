@@ -109,7 +109,7 @@ async def test_recreated_certificate_inherits_no_silence(monkeypatch: pytest.Mon
         await site.set_level(OWNERS[0], "www.shop.test", CRITICAL)
         await site.silence("shop.test", ADMINISTRATORS)
         assert (ADMINISTRATORS, "shop.test") not in await site.dispatch(minutes=5)
-        await site.api.world.removal.delete(site.api.world.state.certificates.records()[0].id, revoke=False)
+        await site.api.harness.removal.delete(site.api.harness.state.certificates.records()[0].id, revoke=False)
         await site.set_level(OWNERS[0], "www.shop.test", CRITICAL)
         assert (ADMINISTRATORS, "shop.test") in await site.dispatch(minutes=5)
 
@@ -119,7 +119,7 @@ async def test_silence_of_a_host_group_covers_each_host_until_another_host_fails
 ) -> None:
     async with open_site(monkeypatch) as site:
         await site.set_level("alice", "a.shop.test", HEALTHY)
-        fingerprint = site.api.world.state.certificates.get("alice/test/a.shop.test").fingerprint
+        fingerprint = site.api.harness.state.certificates.get("alice/test/a.shop.test").fingerprint
         installed = InstalledCertificate(issuer="test", domain="a.shop.test", fingerprint=fingerprint)
 
         def report(number: int) -> None:
@@ -171,7 +171,7 @@ async def test_silence_needs_valid_input_upgraded_nodes_and_room(monkeypatch: py
         for invalid in ({"duration": "31d"}, {"duration": "0"}, {"duration": "x"}, {"reason": " "}, {"until": "1h"}):
             await site.silence("shop.test", status=400, **invalid)
         with monkeypatch.context() as patch:
-            patch.setattr(site.api.world.cluster, "get_data_format", lambda: formats.SILENCES - 1)
+            patch.setattr(site.api.harness.cluster, "get_data_format", lambda: formats.SILENCES - 1)
             await site.silence("shop.test", status=409)
         assert await site.call("GET", "silences") == []
         for limit in ("MAX_SILENCES_PER_OWNER", "MAX_SUBJECTS_PER_OWNER"):

@@ -38,7 +38,7 @@ async def test_upgrade_sends_nothing_and_keeps_all_silences(data_format, variant
     stored = load_incidents(data_format)[variant]
     async with open_site(monkeypatch) as site:
         START_BY_FORMAT[data_format](site)
-        await site.api.world.base.collections.open(SENT_NOTIFICATIONS).edit("", lambda _: stored.history)
+        await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).edit("", lambda _: stored.history)
         for silence in stored.silences:
             await site.api.services.silencer.store.save(silence)
         await site.restart()
@@ -66,6 +66,6 @@ async def test_fields_of_format_29_wait_for_all_nodes(monkeypatch):
         start_incident(site)
         await site.silence("revoked.test")
         assert await site.dispatch()
-        history = await site.api.world.base.collections.open(SENT_NOTIFICATIONS).reread("")
+        history = await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).reread("")
         stored = msgspec.json.encode([history, site.api.services.silencer.store.list_active()]).decode()
         assert not [field for field in ("rank", "cause", "outages", "includes_consequences") if f'"{field}"' in stored]

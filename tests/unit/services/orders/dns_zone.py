@@ -12,7 +12,7 @@ from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.harness import World, certificate_params
+from tests.unit.services.harness import Harness, certificate_params
 
 PARAMS = certificate_params(san="www.example.com", dns_challenge="zone")
 
@@ -36,21 +36,21 @@ class Zone(MemoryProvider):
             await trio.sleep_forever()
         return TxtQueryResult(all((name, value) in self.records for value in values), "responds")
 
-    async def connect(self, world: World) -> None:
+    async def connect(self, harness: Harness) -> None:
         def create_provider(_name, environ, _lookup):
             return self if environ["RFC2136_TSIG_KEY"] == "key" else MemoryProvider()
 
-        solvers = world.base.solvers
+        solvers = harness.base.solvers
         solvers._registry = DnsProviderRegistry([BuiltInProviderSource({"rfc2136": create_provider})])
         solvers.lookup = ServedLookup({"example.com": ""})
         solvers.propagation = DnsPropagationChecker(solvers.lookup)
         solvers.propagation.query_txt_values = self.query
-        world.base.issuers._dns_solver = solvers.create_solver
-        await save_credentials(world, "key")
+        harness.base.issuers._dns_solver = solvers.create_solver
+        await save_credentials(harness, "key")
 
 
-async def save_credentials(world: World, key: str) -> None:
+async def save_credentials(harness: Harness, key: str) -> None:
     fields = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": key, "RFC2136_TSIG_SECRET": "abcd"}
-    await world.services.issuer_settings.save_dns_credentials(
+    await harness.services.issuer_settings.save_dns_credentials(
         "zone", DnsCredentialsParams(provider="rfc2136", zones=("example.com",), fields=fields)
     )

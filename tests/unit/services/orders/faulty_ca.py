@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.keys import KeyType, generate_private_key,
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.ca import MemoryCa
 from tests.fakes.hierarchy import make_ca, to_pem
-from tests.unit.services.harness import World, certificate_params
+from tests.unit.services.harness import Harness, certificate_params
 
 SHOP = CertificateId("alice", name="shop")
 STAGING_URL = KNOWN_CAS["letsencrypt-staging"].ca_dir_url
@@ -65,11 +65,11 @@ class FaultyCa(MemoryCa):
         return self.chains[-1]
 
 
-def reconfigure(world: World, name: str, ca: MemoryCa | None = None, **changes) -> None:
+def reconfigure(harness: Harness, name: str, ca: MemoryCa | None = None, **changes) -> None:
     """Change an issuer as a reload of config.yml does."""
-    settings = world.base.context.settings
+    settings = harness.base.context.settings
     configs = {**settings.issuers, name: attrs.evolve(settings.issuers[name], **changes)}
     settings.apply_config(attrs.evolve(settings.config, issuers=configs))
-    issuers = world.base.issuers
+    issuers = harness.base.issuers
     cas = {other: issuers.get(other) for other in configs} | {name: ca or issuers.get(name)}
     issuers.replace_all({config.name: ConfiguredIssuer(config, cas[config.name]) for config in configs.values()})

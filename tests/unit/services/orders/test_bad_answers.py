@@ -25,88 +25,88 @@ HOUR = 3600
 @asynccontextmanager
 async def open_shop(fault):
     async with open_renewing(ca=FaultyCa()) as renewing, run_in_background(renewing.run):
-        world = renewing.world
-        await world.certificates.request(ALICE, shop_params())
+        harness = renewing.harness
+        await harness.certificates.request(ALICE, shop_params())
         await trio.sleep(1)
-        world.ca.fault = fault
-        yield world
+        harness.ca.fault = fault
+        yield harness
 
 
-def get_current(world):
-    return world.state.certificates.get(SHOP.key)
+def get_current(harness):
+    return harness.state.certificates.get(SHOP.key)
 
 
-def get_defect(world):
-    return world.state.get_renewal_state(get_current(world)).defect
+def get_defect(harness):
+    return harness.state.get_renewal_state(get_current(harness)).defect
 
 
-def record_leak(world, chain):
-    world.issuing.version_checker.revoked.record_leaked_key_hash(hash_public_key(extract_leaf_public_key(chain)))
+def record_leak(harness, chain):
+    harness.issuing.version_checker.revoked.record_leaked_key_hash(hash_public_key(extract_leaf_public_key(chain)))
 
 
-async def replace_key(world):
-    record_leak(world, world.ca.chains[0])
-    await world.certificates.renew_for_administrator(SHOP)
+async def replace_key(harness):
+    record_leak(harness, harness.ca.chains[0])
+    await harness.certificates.renew_for_administrator(SHOP)
 
 
 async def test_postdated_certificate_leaves_no_open_order(autojump_clock):
-    async with open_shop("not yet valid") as world:
+    async with open_shop("not yet valid") as harness:
         with pytest.raises(CertificateRejected, match="not valid before"):
-            await world.certificates.renew_for_administrator(SHOP)
-        world.ca.fault = ""
-        await replace_key(world)
-        assert (len(world.ca.placed), get_defect(world)) == (3, "")
+            await harness.certificates.renew_for_administrator(SHOP)
+        harness.ca.fault = ""
+        await replace_key(harness)
+        assert (len(harness.ca.placed), get_defect(harness)) == (3, "")
 
 
 async def test_order_waits_for_a_certificate_that_starts_soon(autojump_clock):
-    async with open_shop("starts in 10 minutes") as world:
+    async with open_shop("starts in 10 minutes") as harness:
         with pytest.raises(OrderInProgress):
-            await world.certificates.renew_for_administrator(SHOP)
+            await harness.certificates.renew_for_administrator(SHOP)
 
 
 @pytest.mark.parametrize("fault", ["no chain", "no chain, other signer", "not yet valid"])
 async def test_last_resort_is_marked_and_retried_with_pauses(autojump_clock, fault):
-    async with open_shop(fault) as world:
-        await replace_key(world)
-        assert get_defect(world)
+    async with open_shop(fault) as harness:
+        await replace_key(harness)
+        assert get_defect(harness)
         await trio.sleep(12 * HOUR)
-        assert get_defect(world)
-        assert len(world.ca.placed) == 3
-        world.ca.fault = ""
+        assert get_defect(harness)
+        assert len(harness.ca.placed) == 3
+        harness.ca.fault = ""
         await trio.sleep(2 * HOUR)
-        assert (len(world.ca.placed), get_defect(world)) == (4, "")
+        assert (len(harness.ca.placed), get_defect(harness)) == (4, "")
 
 
 async def test_confirmation_accepts_the_chain_of_a_last_resort(autojump_clock):
-    async with open_shop("no chain") as world:
-        await replace_key(world)
-        assert get_defect(world)
-        await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)
-        assert not get_defect(world)
+    async with open_shop("no chain") as harness:
+        await replace_key(harness)
+        assert get_defect(harness)
+        await harness.certificates.renew_for_administrator(SHOP, allow_in_use=True)
+        assert not get_defect(harness)
 
 
 async def test_postdated_last_resort_is_protected_once_it_is_valid(autojump_clock):
-    async with open_shop("starts in 30 minutes") as world:
-        await replace_key(world)
-        serial = get_current(world).serial
-        assert get_defect(world)
+    async with open_shop("starts in 30 minutes") as harness:
+        await replace_key(harness)
+        serial = get_current(harness).serial
+        assert get_defect(harness)
         await trio.sleep(2 * HOUR)
-        assert (get_current(world).serial, get_defect(world)) == (serial, "")
+        assert (get_current(harness).serial, get_defect(harness)) == (serial, "")
 
 
 async def test_certificate_is_revoked_if_its_key_leaks_during_the_order(autojump_clock, monkeypatch):
-    async with open_shop("") as world:
+    async with open_shop("") as harness:
 
         def sign_and_leak(public_key, names):
-            chain = FaultyCa.sign(world.ca, public_key, names)
-            record_leak(world, chain)
+            chain = FaultyCa.sign(harness.ca, public_key, names)
+            record_leak(harness, chain)
             return chain
 
-        monkeypatch.setattr(world.ca, "sign", sign_and_leak)
+        monkeypatch.setattr(harness.ca, "sign", sign_and_leak)
         with pytest.raises(CertificateRejected, match="compromised"):
-            await world.certificates.renew_for_administrator(SHOP)
-        assert [world.ca.has_revoked(chain) for chain in world.ca.chains] == [False, True]
-        assert not world.state.serials.look_up(get_current(world)).is_revoked
+            await harness.certificates.renew_for_administrator(SHOP)
+        assert [harness.ca.has_revoked(chain) for chain in harness.ca.chains] == [False, True]
+        assert not harness.state.serials.look_up(get_current(harness)).is_revoked
 
 
 @pytest.mark.parametrize(("hold", "fails_over"), [(Hold.WHILE_CURRENT_WORKS, True), (Hold.ALWAYS, False)])

@@ -22,15 +22,15 @@ from acme_manager.errors import (
 )
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.harness import ALICE, NOW, World, certificate_params, open_world, with_limits
+from tests.unit.services.harness import ALICE, NOW, Harness, certificate_params, open_harness, with_limits
 from tests.unit.services.limits.nodes import issuance_error, rate_limit_error
 
 
-def left(world: World) -> dict[str, int]:
+def left(harness: Harness) -> dict[str, int]:
     """Return the remaining tokens of each used bucket, by kind."""
-    at, limits = world.base.clock.now(), world.budgets.get_limits("test")
+    at, limits = harness.base.clock.now(), harness.budgets.get_limits("test")
     remaining = {}
-    for key, full_at in world.budgets.get_ledger("test").items():
+    for key, full_at in harness.budgets.get_ledger("test").items():
         kind = key.partition("/")[0]
         limit = getattr(limits, kind)
         remaining[kind] = limit.count_available_tokens(full_at, at)
@@ -38,12 +38,12 @@ def left(world: World) -> dict[str, int]:
 
 
 async def test_order_beyond_a_preset_limit_is_sent_to_the_ca() -> None:
-    async with open_world() as world:
-        with_limits(world.base.context.settings, "letsencrypt")
+    async with open_harness() as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
         for number in range(6):
-            await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
-        assert len(world.ca.placed) == 6
-        assert left(world) == {"new_orders": 294, "certificates_per_domain": 44, "certificates_per_set": 0}
+            await harness.certificates.request(ALICE, certificate_params(name=f"n{number}"))
+        assert len(harness.ca.placed) == 6
+        assert left(harness) == {"new_orders": 294, "certificates_per_domain": 44, "certificates_per_set": 0}
 
 
 @pytest.mark.parametrize(
@@ -55,53 +55,53 @@ async def test_order_that_the_ca_never_accepted_counts_against_no_limit(error: E
             raise error
 
     common = CommonConfig(rate_limit_enabled=True, rate_limit_max_requests=1)
-    async with open_world(before=refuse, common=common) as world:
-        with_limits(world.base.context.settings, "letsencrypt")
+    async with open_harness(before=refuse, common=common) as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
         for _ in range(2):
             with pytest.raises(type(error)):
-                await world.certificates.request(ALICE, certificate_params())
-        assert [key for key in world.budgets.get_ledger("test") if "paused/" not in key] == []
-        assert list(world.cluster.items("ratelimit/")) == []
+                await harness.certificates.request(ALICE, certificate_params())
+        assert [key for key in harness.budgets.get_ledger("test") if "paused/" not in key] == []
+        assert list(harness.cluster.items("ratelimit/")) == []
 
 
 async def test_renewal_uses_only_the_budgets_that_the_ca_counts() -> None:
-    async with open_world() as world:
-        with_limits(world.base.context.settings, "letsencrypt")
-        await world.certificates.request(ALICE, certificate_params())
-        before = left(world)
-        await world.certificates.renew(next(iter(world.state.certificates.items()))[1].id, "due")
-        assert left(world) == {**before, "certificates_per_set": before["certificates_per_set"] - 1}
+    async with open_harness() as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
+        await harness.certificates.request(ALICE, certificate_params())
+        before = left(harness)
+        await harness.certificates.renew(next(iter(harness.state.certificates.items()))[1].id, "due")
+        assert left(harness) == {**before, "certificates_per_set": before["certificates_per_set"] - 1}
 
 
 async def test_only_exempt_renewals_may_exceed_configured_limits() -> None:
     """Let's Encrypt exempts renewals in the window that it suggests, and others if the names are the same."""
-    async with open_world() as world:
-        with_limits(world.base.context.settings, "letsencrypt", certificates_per_set=TokenBucketLimit(4, 86400))
-        await world.certificates.request(ALICE, certificate_params())
-        before = left(world)
-        await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
-        assert left(world)["certificates_per_domain"] == before["certificates_per_domain"] - 1
+    async with open_harness() as harness:
+        with_limits(harness.base.context.settings, "letsencrypt", certificates_per_set=TokenBucketLimit(4, 86400))
+        await harness.certificates.request(ALICE, certificate_params())
+        before = left(harness)
+        await harness.certificates.update(ALICE, certificate_params(san="www.example.com"))
+        assert left(harness)["certificates_per_domain"] == before["certificates_per_domain"] - 1
 
-        ((key, certificate),) = world.state.certificates.items()
+        ((key, certificate),) = harness.state.certificates.items()
         for _ in range(3):
-            await world.certificates.renew(certificate.id, "forced")
+            await harness.certificates.renew(certificate.id, "forced")
         with pytest.raises(BudgetSpent, match="exact set of names"):
-            await world.certificates.renew(certificate.id, "forced")
-        ((_, certificate),) = world.state.certificates.items()
+            await harness.certificates.renew(certificate.id, "forced")
+        ((_, certificate),) = harness.state.certificates.items()
         window = AriRenewalWindow(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
-        world.state.publish_renewal_state(key, RenewalState(leaf=certificate.fingerprint, ari=window))
-        await world.certificates.renew(certificate.id, "due")
+        harness.state.publish_renewal_state(key, RenewalState(leaf=certificate.fingerprint, ari=window))
+        await harness.certificates.renew(certificate.id, "due")
 
 
 async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
-    async with open_world() as world:
-        with_limits(world.base.context.settings, "letsencrypt")
-        stored = await world.certificates.request(ALICE, certificate_params(name="n"))
+    async with open_harness() as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
+        stored = await harness.certificates.request(ALICE, certificate_params(name="n"))
         window = AriRenewalWindow(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
         state = RenewalState(leaf=stored.certificate.fingerprint, ari=window)
-        world.state.publish_renewal_state(stored.certificate.key, state)
-        await world.certificates.update(ALICE, certificate_params(name="n", domain="other.example"))
-        assert left(world)["new_orders"] == 298
+        harness.state.publish_renewal_state(stored.certificate.key, state)
+        await harness.certificates.update(ALICE, certificate_params(name="n", domain="other.example"))
+        assert left(harness)["new_orders"] == 298
 
 
 @pytest.mark.parametrize(
@@ -124,11 +124,11 @@ async def test_failed_order_uses_no_certificate_budget(error: Exception, costs: 
         if step == "validate":
             raise error
 
-    async with open_world(before=fail) as world:
-        with_limits(world.base.context.settings, "letsencrypt")
+    async with open_harness(before=fail) as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
         with pytest.raises(type(error)):
-            await world.certificates.request(ALICE, certificate_params())
-        assert left(world) == costs
+            await harness.certificates.request(ALICE, certificate_params())
+        assert left(harness) == costs
 
 
 async def test_resumed_order_is_not_counted_again() -> None:
@@ -138,14 +138,14 @@ async def test_resumed_order_is_not_counted_again() -> None:
         if step == "finalize" and down[0]:
             raise IssuerUnavailable("away")
 
-    async with open_world(before=away) as world:
-        with_limits(world.base.context.settings, "letsencrypt")
+    async with open_harness(before=away) as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         down[0] = False
-        await world.certificates.request(ALICE, certificate_params())
-        assert len(world.ca.resumed) == 1
-        assert left(world) == {"new_orders": 299, "certificates_per_domain": 49, "certificates_per_set": 4}
+        await harness.certificates.request(ALICE, certificate_params())
+        assert len(harness.ca.resumed) == 1
+        assert left(harness) == {"new_orders": 299, "certificates_per_domain": 49, "certificates_per_set": 4}
 
 
 async def test_ca_retry_after_is_respected() -> None:
@@ -153,14 +153,14 @@ async def test_ca_retry_after_is_respected() -> None:
         if step == "order":
             raise IssuerRateLimited("slow down", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited"), 60.0)
 
-    async with open_world(before=refuse) as world:
+    async with open_harness(before=refuse) as harness:
         with pytest.raises(IssuerRateLimited, match="slow down"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         with pytest.raises(BudgetSpent, match="the CA asked this server to wait before ordering again") as caught:
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert caught.value.retry_after == 60.0
         with pytest.raises(IssuerRateLimited, match="slow down"):  # the CA is asked about other names
-            await world.certificates.request(ALICE, certificate_params(domain="other.example"))
+            await harness.certificates.request(ALICE, certificate_params(domain="other.example"))
 
 
 async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_clock: MockClock) -> None:
@@ -168,36 +168,36 @@ async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_cl
         if step == "finalize":
             await trio.sleep(50)
 
-    async with open_world(before=take_long, common=CommonConfig(cert_timeout=60.0)) as world:
-        with_limits(world.base.context.settings, "letsencrypt")
-        world.ca.slots.total_tokens = 1
+    async with open_harness(before=take_long, common=CommonConfig(cert_timeout=60.0)) as harness:
+        with_limits(harness.base.context.settings, "letsencrypt")
+        harness.ca.slots.total_tokens = 1
         async with trio.open_nursery() as nursery:
             for number in range(4):
                 params = certificate_params(domain=f"{number}.example.com")
-                nursery.start_soon(world.certificates.request, ALICE, params)
+                nursery.start_soon(harness.certificates.request, ALICE, params)
             await trio.sleep(60)
-            assert left(world)["new_orders"] == 298
-        assert len(world.state.certificates) == 4
+            assert left(harness)["new_orders"] == 298
+        assert len(harness.state.certificates) == 4
 
 
 async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configured_by_then(
     autojump_clock: MockClock,
 ) -> None:
     async def before_step(_step: str) -> None:
-        held.add(world.ca.slots.borrowed_tokens)
+        held.add(harness.ca.slots.borrowed_tokens)
 
     held = set[int]()
-    async with open_world() as world:
-        issuers, later = world.base.issuers, MemoryCa(before_step)
+    async with open_harness() as harness:
+        issuers, later = harness.base.issuers, MemoryCa(before_step)
         present = {name: issuers.get(name) for name in issuers.names()}
-        config = world.base.context.settings.issuers["test"]
-        await world.ca.slots.acquire_on_behalf_of(borrower := object())
-        world.ca.slots.total_tokens = 1
+        config = harness.base.context.settings.issuers["test"]
+        await harness.ca.slots.acquire_on_behalf_of(borrower := object())
+        harness.ca.slots.total_tokens = 1
         errors = []
 
         async def request(domain: str) -> None:
             try:
-                await world.certificates.request(ALICE, certificate_params(domain=domain))
+                await harness.certificates.request(ALICE, certificate_params(domain=domain))
             except InvalidRequest as error:
                 errors.append(str(error))
 
@@ -205,8 +205,8 @@ async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configure
             nursery.start_soon(request, "a.example.com")
             await trio.sleep(1)
             issuers.replace_all({"test": ConfiguredIssuer(config, later)})
-            world.ca.slots.release_on_behalf_of(borrower)
-        assert (len(world.ca.placed), len(later.placed), errors, held) == (0, 1, [], {0})
+            harness.ca.slots.release_on_behalf_of(borrower)
+        assert (len(harness.ca.placed), len(later.placed), errors, held) == (0, 1, [], {0})
         await later.slots.acquire_on_behalf_of(borrower)
         later.slots.total_tokens = 1
         async with trio.open_nursery() as nursery:

@@ -24,7 +24,7 @@ from tests.fakes.unusual_csr import (
     rdn,
     san,
 )
-from tests.unit.services.harness import ALICE, FixedClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, certificate_params, open_harness
 from tests.unit.services.orders.fallback_ca import failing
 
 ID = CertificateId("alice", "test", "example.com")
@@ -57,21 +57,21 @@ HIDDEN = {
 
 @pytest.mark.parametrize(("subject", "attributes", "message"), HIDDEN.values(), ids=HIDDEN)
 async def test_csr_with_hidden_name_is_refused(subject, attributes, message):
-    async with open_world() as world:
+    async with open_harness() as harness:
         with pytest.raises(InvalidRequest, match=message):
-            await world.certificates.request(
+            await harness.certificates.request(
                 ALICE, certificate_params(csr=as_parameter(build_csr(subject, attributes)))
             )
-        assert world.ca.requests == []
+        assert harness.ca.requests == []
 
 
 async def test_csr_may_repeat_requested_names():
     names = san("example.com", "www.example.com")
     attributes = [extension_request(names), extension_request(names, kind=MICROSOFT_EXTENSIONS)]
     csr = build_csr([OWN, rdn((CN, "WWW.example.com")), rdn((CN, ""))], attributes)
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params(san="www.example.com", csr=as_parameter(csr)))
-        assert len(world.ca.issued) == 1
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params(san="www.example.com", csr=as_parameter(csr)))
+        assert len(harness.ca.issued) == 1
 
 
 def accept_hidden_names(patch):
@@ -84,17 +84,17 @@ async def test_stored_csr_with_hidden_name_loads_but_is_not_renewed(monkeypatch)
     storage = MemoryStorage(FixedClock())
     with monkeypatch.context() as patch:
         accept_hidden_names(patch)
-        async with open_world(storage) as world:
-            stored = await world.certificates.request(ALICE, certificate_params(csr=SECOND_COMMON_NAME))
+        async with open_harness(storage) as harness:
+            stored = await harness.certificates.request(ALICE, certificate_params(csr=SECOND_COMMON_NAME))
 
-    async with open_world(storage) as world:
+    async with open_harness(storage) as harness:
         with pytest.raises(InvalidRequest, match="common name 'admin'") as refusal:
-            await world.certificates.renew(ID, "due")
+            await harness.certificates.renew(ID, "due")
         assert classify_issuance_error(refusal.value).name == REFUSED_KEY  # tells an agent to send a new CSR
-        assert world.ca.requests == []
-        assert (await world.certificates.get(ID)).cert == stored.cert
+        assert harness.ca.requests == []
+        assert (await harness.certificates.get(ID)).cert == stored.cert
 
-        replaced = await world.certificates.update(ALICE, certificate_params(csr=as_parameter(build_csr([OWN]))))
+        replaced = await harness.certificates.update(ALICE, certificate_params(csr=as_parameter(build_csr([OWN]))))
         assert replaced.cert != stored.cert
 
 
@@ -102,29 +102,29 @@ async def test_interrupted_order_with_hidden_name_is_dropped_by_next_leader(monk
     storage = MemoryStorage(FixedClock())
     with monkeypatch.context() as patch:
         accept_hidden_names(patch)
-        async with open_world(storage, before=failing(IssuerUnavailable("down"), at="finalize")) as world:
+        async with open_harness(storage, before=failing(IssuerUnavailable("down"), at="finalize")) as harness:
             with pytest.raises(IssuerUnavailable):
-                await world.certificates.request(ALICE, certificate_params(csr=SECOND_COMMON_NAME))
+                await harness.certificates.request(ALICE, certificate_params(csr=SECOND_COMMON_NAME))
 
-    async with open_world(storage) as world:
+    async with open_harness(storage) as harness:
         with suppress(InvalidRequest):  # unless the resumed order has already ended
-            await world.certificates.wait_for_order(ID)
-        assert world.ca.requests == []
-        assert world.ca.issued == {}
-        assert await world.issuing.open_orders.order_records.read_all() == []
+            await harness.certificates.wait_for_order(ID)
+        assert harness.ca.requests == []
+        assert harness.ca.issued == {}
+        assert await harness.issuing.open_orders.order_records.read_all() == []
 
 
 async def test_spooled_certificate_without_a_requested_name_is_not_stored(tmp_path):
     storage, ca = MemoryStorage(FixedClock()), MemoryCa(failing(IssuerUnavailable("down"), at="finalize"))
-    async with open_world(storage, ca=ca, spool=tmp_path) as world:
+    async with open_harness(storage, ca=ca, spool=tmp_path) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
-        record = world.issuing.open_orders.get_record(ID)
+            await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
+        record = harness.issuing.open_orders.get_record(ID)
         incomplete = ca._sign(attrs.evolve(record.request, identifiers=record.request.identifiers[:1]))
-        world.issuing.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
+        harness.issuing.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
 
         with pytest.raises(CertificateRejected, match=r"does not cover www\.example\.com"):
-            await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
-        assert len(world.state.certificates) == 0
-        stored = await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
+            await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
+        assert len(harness.state.certificates) == 0
+        stored = await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert stored.cert not in incomplete

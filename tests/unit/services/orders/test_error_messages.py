@@ -16,7 +16,7 @@ from acme_manager.errors import (
 from tests.fakes.dns import MemoryLookup
 from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.issuance.harness import open_test_issuer
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.services.orders.fallback_ca import failing, second_ca
 
 
@@ -35,12 +35,12 @@ async def test_failing_download_is_reported_and_retried(autojump_clock, failure)
             raise httpx.ReadError(failure)
 
     ca = BrokenDownload()
-    async with open_test_issuer(ca) as issuer, open_world(ca=issuer) as world:
+    async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:
         with pytest.raises(OrderInProgress, match=f"has issued the certificate, but .*{failure}"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         is_broken = False
         await trio.sleep(90)
-        assert world.state.certificates.get("alice/test/example.com") is not None
+        assert harness.state.certificates.get("alice/test/example.com") is not None
     assert len(ca.placed) == 1
 
 
@@ -50,9 +50,9 @@ async def test_failing_download_is_reported_and_retried(autojump_clock, failure)
 )
 async def test_refusal_of_the_fallback_follows_the_first_error(message, start):
     second = second_ca(failing(IssuanceFailed("issuer 'second': name is blocked")))
-    async with open_world(before=failing(IssuerUnavailable(message)), fallback={"second": second}) as world:
+    async with open_harness(before=failing(IssuerUnavailable(message)), fallback={"second": second}) as harness:
         with pytest.raises(IssuerUnavailable) as caught:
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
     assert str(caught.value) == f"{start} Failover to 'second' failed: name is blocked"
 
 
@@ -60,7 +60,7 @@ async def test_skipped_fallback_is_explained_and_the_unpause_link_stays_whole():
     link = f"https://ca.test/unpause?jwt={'a' * 600}"
     paused = IssuerRateLimited(f"visit {link}", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", link))
     lookup = MemoryLookup({"example.com CAA": ('0 issue "test.test"',)})
-    async with open_world(before=failing(paused), fallback={"second": second_ca()}, lookup=lookup) as world:
+    async with open_harness(before=failing(paused), fallback={"second": second_ca()}, lookup=lookup) as harness:
         with pytest.raises(IssuerRateLimited, match="'second' was skipped: the CAA check") as caught:
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
     assert str(caught.value).endswith(link)

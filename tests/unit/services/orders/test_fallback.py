@@ -34,17 +34,17 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.harness import MemorySolver
-from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, Harness, certificate_params, open_harness
 from tests.unit.services.orders.fallback_ca import SECOND, failing, second_ca
 
 ID = CertificateId("alice", "test", "example.com")
 
 
-async def settled(world: World) -> None:
+async def settled(harness: Harness) -> None:
     """Wait for the resumed order: an identical request joins it, or fails because the certificate exists."""
     with suppress(CertificateExists):
-        await world.certificates.request(ALICE, certificate_params())
-    await world.certificates.wait_for_order(ID)
+        await harness.certificates.request(ALICE, certificate_params())
+    await harness.certificates.wait_for_order(ID)
 
 
 BAD_CSR = IssuanceFailed("no country", AcmeProblemDocument("urn:ietf:params:acme:error:badCSR"))
@@ -69,27 +69,27 @@ NOT_CURABLE: Mapping[str, AcmeManagerError] = {
 @pytest.mark.parametrize("error", CURABLE.values(), ids=CURABLE)
 async def test_fallback_ca_is_used_for_ca_specific_errors(error: AcmeManagerError) -> None:
     second = second_ca()
-    async with open_world(before=failing(error), fallback={"second": second}) as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=failing(error), fallback={"second": second}) as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
         assert len(second.placed) == 1
         certificate = stored.certificate
         assert (certificate.issuer, certificate.issued_by, certificate.id) == ("test", "second", ID)
-        assert world.state.certificates.get(ID.key) == certificate
-        assert world.services.activity.attempts.latest_attempts(ID)[0]["issuer"] == "second"
-        assert world.issuing.open_orders.records == {}
-        await world.removal.delete(certificate.id, revoke=True)
+        assert harness.state.certificates.get(ID.key) == certificate
+        assert harness.services.activity.attempts.latest_attempts(ID)[0]["issuer"] == "second"
+        assert harness.issuing.open_orders.records == {}
+        await harness.removal.delete(certificate.id, revoke=True)
         assert len(second.revoked) == 1  # the issuing CA revokes it
-        assert world.ca.revoked == []
+        assert harness.ca.revoked == []
 
 
 @pytest.mark.parametrize("error", NOT_CURABLE.values(), ids=NOT_CURABLE)
 async def test_error_that_a_fallback_cannot_fix_is_raised(error: AcmeManagerError) -> None:
     second = second_ca()
-    async with open_world(before=failing(error), fallback={"second": second}) as world:
+    async with open_harness(before=failing(error), fallback={"second": second}) as harness:
         with pytest.raises(type(error), match=str(error)):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert second.placed == []
-        assert world.services.activity.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
+        assert harness.services.activity.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
 
 
 async def test_dns_records_of_the_first_order_are_removed_before_the_fallback_order(
@@ -105,17 +105,17 @@ async def test_dns_records_of_the_first_order_are_removed_before_the_fallback_or
         seen.append((step, len(solver.visible)))
 
     solver, seen, away = Sticky(), list[tuple[str, int]](), failing(IssuerUnavailable("away"), at="finalize")
-    async with open_world(before=away, fallback={"second": second_ca(before_step)}) as world:
-        monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
-        await world.certificates.request(ALICE, certificate_params(dns_challenge="any"))
+    async with open_harness(before=away, fallback={"second": second_ca(before_step)}) as harness:
+        monkeypatch.setattr(harness.base.issuers, "_dns_solver", lambda _name, _owner: solver)
+        await harness.certificates.request(ALICE, certificate_params(dns_challenge="any"))
     assert ("order", 0) in seen
 
 
 async def test_csr_rejection_is_returned_to_the_requester() -> None:
     second, csr = second_ca(), build_base64_csr(key_to_pem(generate_private_key(KeyType.EC256)), "example.com", "")
-    async with open_world(before=failing(BAD_CSR), fallback={"second": second}) as world:
+    async with open_harness(before=failing(BAD_CSR), fallback={"second": second}) as harness:
         with pytest.raises(IssuanceFailed, match="no country"):
-            await world.certificates.request(ALICE, certificate_params(csr=csr))
+            await harness.certificates.request(ALICE, certificate_params(csr=csr))
         assert second.placed == []
 
 
@@ -133,12 +133,12 @@ async def test_csr_rejection_is_returned_to_the_requester() -> None:
 async def test_caa_records_must_allow_the_fallback_ca(caa: tuple[str, ...], stands_in: bool) -> None:
     second, lookup = second_ca(), MemoryLookup({"example.com CAA": caa})
     away = failing(IssuerUnavailable("away"))
-    async with open_world(before=away, fallback={"second": second}, lookup=lookup) as world:
+    async with open_harness(before=away, fallback={"second": second}, lookup=lookup) as harness:
         if stands_in:
-            assert (await world.certificates.request(ALICE, certificate_params())).certificate.issued_by == "second"
+            assert (await harness.certificates.request(ALICE, certificate_params())).certificate.issued_by == "second"
         else:
             with pytest.raises(IssuerUnavailable, match="away"):
-                await world.certificates.request(ALICE, certificate_params())
+                await harness.certificates.request(ALICE, certificate_params())
         assert len(second.placed) == stands_in
 
 
@@ -148,9 +148,9 @@ async def test_failed_caa_lookup_prevents_fallback(
     second, lookup = second_ca(), MemoryLookup({})
     lookup.silent.add("example.com")
     away = failing(IssuerUnavailable("away"))
-    async with open_world(before=away, fallback={"second": second}, lookup=lookup) as world:
+    async with open_harness(before=away, fallback={"second": second}, lookup=lookup) as harness:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert second.placed == []
 
 
@@ -158,11 +158,11 @@ async def test_fallbacks_are_tried_in_order_and_the_first_error_is_raised_if_all
     mute = second_ca(failing(IssuerUnavailable("no facts"), at="facts"))
     slow = second_ca(failing(IssuerUnavailable("slow")))
     good = second_ca()
-    async with open_world(
+    async with open_harness(
         before=failing(IssuerUnavailable("away")), fallback={"mute": mute, "slow": slow, "good": good}
-    ) as world:
+    ) as harness:
         with capture_logs() as logs:
-            assert (await world.certificates.request(ALICE, certificate_params())).certificate.issued_by == "good"
+            assert (await harness.certificates.request(ALICE, certificate_params())).certificate.issued_by == "good"
         assert mute.placed == []
         assert [
             (entry["issuer"], entry.get("reason") or entry["error"])
@@ -174,19 +174,19 @@ async def test_fallbacks_are_tried_in_order_and_the_first_error_is_raised_if_all
             ("good", "slow"),
         ]
     slow = second_ca(failing(IssuanceFailed("CAA", AcmeProblemDocument("urn:ietf:params:acme:error:caa"))))
-    async with open_world(before=failing(IssuerUnavailable("away")), fallback={"slow": slow}) as world:
+    async with open_harness(before=failing(IssuerUnavailable("away")), fallback={"slow": slow}) as harness:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
 
 
 async def test_next_renewal_returns_to_the_primary_issuer() -> None:
     second = second_ca()
-    async with open_world(before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(before=failing(IssuerUnavailable("away")), fallback={"second": second}) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         assert first.certificate.issued_by == "second"
-        changed = await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
+        changed = await harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         assert changed.certificate.issued_by == ""
-        assert len(world.ca.placed) == 1
+        assert len(harness.ca.placed) == 1
         assert len(second.revoked) == 1  # the old one, by the CA that issued it
 
 
@@ -201,16 +201,16 @@ async def test_ca_specific_options_are_not_sent_to_the_fallback() -> None:
     second = Noting()
     second.said = IssuerMetadata(caa_identities=("letsencrypt.org",), profiles={"shared": ""}, account="a")
     away = [IssuerUnavailable("away")] * 3
-    async with open_world(before=failing(*away), fallback={"second": second}) as world:
-        stored = await world.certificates.request(ALICE, certificate_params(profile="own", days=60))
+    async with open_harness(before=failing(*away), fallback={"second": second}) as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params(profile="own", days=60))
         # The requested settings are unchanged.
         assert (stored.certificate.profile, stored.certificate.days) == (
             "own",
             60,
         )
-        await world.certificates.request(ALICE, certificate_params(profile="shared", name="other"))
+        await harness.certificates.request(ALICE, certificate_params(profile="shared", name="other"))
         second.said = SECOND
-        await world.certificates.request(ALICE, certificate_params(days=60, name="third"))
+        await harness.certificates.request(ALICE, certificate_params(days=60, name="third"))
     assert seen == [("", 0, ""), ("shared", 0, ""), ("", 60, "")]
 
 
@@ -224,59 +224,59 @@ async def test_next_leader_resumes_a_fallback_order_at_the_fallback_ca() -> None
             await trio.sleep_forever()
 
     second = second_ca(hang)
-    async with open_world(storage, fallback={"second": second}) as world, trio.open_nursery() as nursery:
-        await world.certificates.request(ALICE, certificate_params())
-        world.ca._before = failing(IssuerUnavailable("away"))
-        nursery.start_soon(world.certificates.renew, ID, "a test")
+    async with open_harness(storage, fallback={"second": second}) as harness, trio.open_nursery() as nursery:
+        await harness.certificates.request(ALICE, certificate_params())
+        harness.ca._before = failing(IssuerUnavailable("away"))
+        nursery.start_soon(harness.certificates.renew, ID, "a test")
         await reached.wait()
         nursery.cancel_scope.cancel()
     assert len(second.placed) == 1
 
-    async with open_world(storage, fallback={"second": second}) as world:
-        await settled(world)
+    async with open_harness(storage, fallback={"second": second}) as harness:
+        await settled(harness)
         assert second.resumed == second.placed
         assert {request.replaces for request in second.requests} == {""}  # it does not know what is to be replaced
-        assert world.ca.placed == world.ca.resumed == []
-        assert (await world.certificates.get(ID)).certificate.issued_by == "second"
-        assert world.issuing.open_orders.records == {}
-        assert await world.issuing.open_orders.order_records.read_all() == []
+        assert harness.ca.placed == harness.ca.resumed == []
+        assert (await harness.certificates.get(ID)).certificate.issued_by == "second"
+        assert harness.issuing.open_orders.records == {}
+        assert await harness.issuing.open_orders.order_records.read_all() == []
 
 
 async def test_failed_fallback_order_returns_to_the_primary_issuer() -> None:
     storage = MemoryStorage(FixedClock())
     second = second_ca(failing(*[IssuerUnavailable("gone, too")] * 2, at="finalize"))
-    async with open_world(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
+    async with open_harness(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as harness:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, certificate_params(profile="own"))
-    async with open_world(storage, fallback={"second": second}) as world:
-        await world.certificates.wait_for_order(ID)
-        assert [request.profile for request in world.ca.requests] == ["own"]
+            await harness.certificates.request(ALICE, certificate_params(profile="own"))
+    async with open_harness(storage, fallback={"second": second}) as harness:
+        await harness.certificates.wait_for_order(ID)
+        assert [request.profile for request in harness.ca.requests] == ["own"]
         assert len(second.resumed) == 1
-        assert (await world.certificates.get(ID)).certificate.issued_by == ""
-        assert len(world.ca.placed) == 1
+        assert (await harness.certificates.get(ID)).certificate.issued_by == ""
+        assert len(harness.ca.placed) == 1
 
 
 async def test_order_at_a_removed_fallback_is_abandoned() -> None:
     storage = MemoryStorage(FixedClock())
     second = second_ca(failing(IssuerUnavailable("gone, too"), at="finalize"))
-    async with open_world(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
+    async with open_harness(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as harness:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, certificate_params())
-    async with open_world(storage, load=False) as world:
-        (record,) = await world.issuing.open_orders.load()
+            await harness.certificates.request(ALICE, certificate_params())
+    async with open_harness(storage, load=False) as harness:
+        (record,) = await harness.issuing.open_orders.load()
         assert record.ordered.issuer == "second"
-        world.jobs.start_admitting()
-        world.state.announce_load_complete(world.cluster.get_latest_stamp())
-        stored = await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
+        harness.jobs.start_admitting()
+        harness.state.announce_load_complete(harness.cluster.get_latest_stamp())
+        stored = await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert stored.certificate.issued_by == ""
-        assert await world.issuing.open_orders.order_records.read_all() == []
+        assert await harness.issuing.open_orders.order_records.read_all() == []
 
 
 async def test_removed_issuer_has_no_fallback() -> None:
-    async with open_world() as world:
+    async with open_harness() as harness:
         left = Certificate(owner="alice", issuer="gone", domain="example.com")
         assert (
-            await world.issuing.fallback.next_fallback_request(
+            await harness.issuing.fallback.next_fallback_request(
                 IssuerUnavailable("away"), left, FailoverHistory({"gone"})
             )
             is None
@@ -291,9 +291,9 @@ async def test_primary_issuer_timeout_leaves_time_for_the_fallback(
             await trio.sleep_forever()
 
     second = second_ca()
-    async with open_world(before=hang, common=CommonConfig(cert_timeout=30), fallback={"second": second}) as world:
+    async with open_harness(before=hang, common=CommonConfig(cert_timeout=30), fallback={"second": second}) as harness:
         began = trio.current_time()
-        stored = await world.certificates.request(ALICE, certificate_params())
+        stored = await harness.certificates.request(ALICE, certificate_params())
         assert stored.certificate.issued_by == "second"
         assert trio.current_time() - began == pytest.approx(30, abs=1)
 
@@ -317,9 +317,9 @@ async def refused(record: str, *, silent: bool = False) -> str:
     lookup.silent |= {"example.com"} if silent else set()
     ca = MemoryCa(refusing(forbidden := AcmeProblemDocument("urn:ietf:params:acme:error:caa", CAS_WORDS)))
     ca.said = IssuerMetadata(caa_identities=("ca.test",), account=ACCOUNT)
-    async with open_world(ca=ca, lookup=lookup) as world:
+    async with open_harness(ca=ca, lookup=lookup) as harness:
         with pytest.raises(IssuanceFailed) as caught:
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
     assert caught.value.problem == forbidden
     return str(caught.value)
 
@@ -357,9 +357,9 @@ async def test_error_suggests_stale_dns_records(left: int, ask_authoritative: bo
     ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized", message)))
     lookup = MemoryLookup({"_acme-challenge.example.com TXT": [f'"{number}"' for number in range(left)]})
     lookup.get_query_settings = lambda _name: DnsConfig(ask_authoritative=ask_authoritative)  # type: ignore[method-assign]
-    async with open_world(ca=ca, lookup=lookup) as world:
+    async with open_harness(ca=ca, lookup=lookup) as harness:
         with pytest.raises(IssuanceFailed) as caught:
-            await world.certificates.request(ALICE, certificate_params(dns_challenge="kvring"))
+            await harness.certificates.request(ALICE, certificate_params(dns_challenge="kvring"))
     assert str(caught.value).endswith(message) is not expected
     counts = re.findall(r"_acme-challenge.example.com has (\d+) other TXT records", str(caught.value))
     assert counts == (["8"] if expected else [])
@@ -372,13 +372,13 @@ async def test_resumed_renewal_still_names_the_replaced_certificate() -> None:
             raise IssuerUnavailable("away")
 
     ca, away = MemoryCa(before), False
-    async with open_world(ca=ca) as world:
-        first = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness(ca=ca) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params())
         away = True
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.renew(ID, "due")
+            await harness.certificates.renew(ID, "due")
         away = False
-        await world.certificates.renew(ID, "due")
+        await harness.certificates.renew(ID, "due")
     assert [request.replaces for request in ca.requests] == ["", first.cert, first.cert]
     assert len(ca.resumed) == 1
 
@@ -387,7 +387,7 @@ async def test_resumed_renewal_still_names_the_replaced_certificate() -> None:
 async def test_dns_error_of_http_challenge_advises_a_missing_address_record(has_address):
     ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:dns", "NXDOMAIN")))
     lookup = MemoryLookup({"example.com A": ["192.0.2.1"]} if has_address else {})
-    async with open_world(ca=ca, lookup=lookup) as world:
+    async with open_harness(ca=ca, lookup=lookup) as harness:
         with pytest.raises(IssuanceFailed, match="NXDOMAIN") as caught:
-            await world.certificates.request(ALICE, certificate_params(http_challenge="kvring"))
+            await harness.certificates.request(ALICE, certificate_params(http_challenge="kvring"))
     assert ("add an A or AAAA record for example.com" in str(caught.value)) is not has_address

@@ -18,7 +18,7 @@ from acme_manager.errors import CertificateRejected, IssuanceTimedOut, IssuerUna
 from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, open_world
+from tests.unit.services.harness import ALICE, open_harness
 from tests.unit.services.imports.buyer import open_buyer
 from tests.unit.services.orders.fallback_ca import failing
 from tests.unit.services.orders.faulty_ca import SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
@@ -30,69 +30,69 @@ OTHER_URL = "https://other.test/dir"
 @pytest.mark.parametrize("days", [1, 6, 90])
 async def test_hold_alerts_and_ends_before_the_expiry(autojump_clock, days):
     async with open_renewing(ca=FaultyCa()) as renewing, run_in_background(renewing.run):
-        world = renewing.world
-        world.ca.lifetime = timedelta(days=days)
-        first = (await world.certificates.request(ALICE, shop_params())).certificate
-        reconfigure(world, "test", ca_dir_url=OTHER_URL)
+        harness = renewing.harness
+        harness.ca.lifetime = timedelta(days=days)
+        first = (await harness.certificates.request(ALICE, shop_params())).certificate
+        reconfigure(harness, "test", ca_dir_url=OTHER_URL)
         await trio.sleep(0.79 * days * DAY)
-        assert len(world.ca.placed) == 1
-        assert world.state.get_renewal_state(first).cause == "order_held"
+        assert len(harness.ca.placed) == 1
+        assert harness.state.get_renewal_state(first).cause == "order_held"
         await trio.sleep(0.16 * days * DAY)
-        assert world.state.certificates.get(SHOP.key).ca.startswith("other.test#")
+        assert harness.state.certificates.get(SHOP.key).ca.startswith("other.test#")
 
 
 async def test_refused_certificates_do_not_use_up_the_limits_of_the_ca(autojump_clock):
     async with open_renewing(ca=FaultyCa()) as renewing:
-        world = renewing.world
-        await world.certificates.request(ALICE, shop_params())
-        world.ca.fault = "no chain"
+        harness = renewing.harness
+        await harness.certificates.request(ALICE, shop_params())
+        harness.ca.fault = "no chain"
         for _ in range(6 * 12):  # an agent that renews with a new key, for six days
             with pytest.raises(CertificateRejected, match="chain is incomplete"):
-                await world.certificates.update(ALICE, shop_params(csr=csr_for("example.com", "www.example.com")))
+                await harness.certificates.update(ALICE, shop_params(csr=csr_for("example.com", "www.example.com")))
             await trio.sleep(DAY / 12)
-        assert len(world.ca.placed) == 1 + 5
-        world.ca.fault = ""
-        world.certificates.retry_failed_renewals([SHOP])
-        assert (await world.certificates.renew(SHOP, "due")).ca_issuer
+        assert len(harness.ca.placed) == 1 + 5
+        harness.ca.fault = ""
+        harness.certificates.retry_failed_renewals([SHOP])
+        assert (await harness.certificates.renew(SHOP, "due")).ca_issuer
 
 
 async def test_repeated_edit_pauses_until_a_manual_renewal():
-    async with open_world(ca=FaultyCa()) as world:
-        await world.certificates.request(ALICE, shop_params())
-        world.ca.fault = "no chain"
+    async with open_harness(ca=FaultyCa()) as harness:
+        await harness.certificates.request(ALICE, shop_params())
+        harness.ca.fault = "no chain"
         edit = shop_params(san="www.example.com,new.example.com")
         for _ in range(4):
             with pytest.raises(CertificateRejected, match="chain is incomplete"):
-                await world.certificates.update(ALICE, edit)
-        assert len(world.ca.placed) == 1 + 2
-        world.ca.fault = ""
-        await world.certificates.renew_for_administrator(SHOP)
-        await world.certificates.update(ALICE, edit)
-        assert "new.example.com" in world.state.certificates.get(SHOP.key).san
+                await harness.certificates.update(ALICE, edit)
+        assert len(harness.ca.placed) == 1 + 2
+        harness.ca.fault = ""
+        await harness.certificates.renew_for_administrator(SHOP)
+        await harness.certificates.update(ALICE, edit)
+        assert "new.example.com" in harness.state.certificates.get(SHOP.key).san
 
 
 async def test_bulk_renewal_pauses_after_refused_certificates(autojump_clock):
     async with open_renewing(ca=FaultyCa()) as renewing, run_in_background(renewing.run):
-        world = renewing.world
-        await world.certificates.request(ALICE, shop_params())
+        harness = renewing.harness
+        await harness.certificates.request(ALICE, shop_params())
         await trio.sleep(1)
-        world.ca.fault = "no chain"
-        await world.operations.start_operation(BulkOperationKind.RENEW, OperationParams(all=True), "admin")
+        harness.ca.fault = "no chain"
+        await harness.operations.start_operation(BulkOperationKind.RENEW, OperationParams(all=True), "admin")
         await trio.sleep(DAY / 25)
-        assert len(world.ca.placed) == 1 + 2
-        world.ca.fault = ""
+        assert len(harness.ca.placed) == 1 + 2
+        harness.ca.fault = ""
         await trio.sleep(DAY / 6)
-        assert world.state.certificates.get(SHOP.key).renewal_count == 1
+        assert harness.state.certificates.get(SHOP.key).renewal_count == 1
 
 
 async def test_confirmation_covers_only_the_flaw_that_was_reported():
-    async with open_world(ca=FaultyCa()) as world:
-        await world.certificates.request(ALICE, shop_params())
+    async with open_harness(ca=FaultyCa()) as harness:
+        await harness.certificates.request(ALICE, shop_params())
         for fault in ("expired", "no chain"):
-            world.ca.fault = fault
+            harness.ca.fault = fault
             with pytest.raises(CertificateRejected):
-                await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)
-        assert not (await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)).ca_issuer
+                await harness.certificates.renew_for_administrator(SHOP, allow_in_use=True)
+        assert not (await harness.certificates.renew_for_administrator(SHOP, allow_in_use=True)).ca_issuer
 
 
 async def test_renewal_without_parameters_succeeds_and_returns_its_impact():
@@ -110,28 +110,28 @@ async def test_renewal_without_parameters_succeeds_and_returns_its_impact():
 
 
 async def test_confirmation_survives_a_change_of_leader(autojump_clock):
-    async with open_world() as former:
+    async with open_harness() as former:
         await former.certificates.request(ALICE, shop_params())
     ca = FaultyCa(failing(IssuanceTimedOut("slow"), at="finalize"))
-    async with open_world(former.storage, ca=ca) as world:
-        reconfigure(world, "test", ca_dir_url=STAGING_URL)
+    async with open_harness(former.storage, ca=ca) as harness:
+        reconfigure(harness, "test", ca_dir_url=STAGING_URL)
         with pytest.raises(IssuanceTimedOut):
-            await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)
-    async with open_world(former.storage, ca=ca, load=False) as world:
-        reconfigure(world, "test", ca_dir_url=STAGING_URL)
-        await world.reconciler.take_over_as_leader()
+            await harness.certificates.renew_for_administrator(SHOP, allow_in_use=True)
+    async with open_harness(former.storage, ca=ca, load=False) as harness:
+        reconfigure(harness, "test", ca_dir_url=STAGING_URL)
+        await harness.reconciler.take_over_as_leader()
         await trio.sleep(10)
-        assert "staging" in world.state.certificates.get(SHOP.key).ca
+        assert "staging" in harness.state.certificates.get(SHOP.key).ca
 
 
 async def test_failover_does_not_make_another_ca_acceptable():
-    async with open_world(fallback={"second": FaultyCa()}) as world:
-        await world.certificates.request(ALICE, shop_params())
-        reconfigure(world, "test", ca_dir_url=OTHER_URL)
+    async with open_harness(fallback={"second": FaultyCa()}) as harness:
+        await harness.certificates.request(ALICE, shop_params())
+        reconfigure(harness, "test", ca_dir_url=OTHER_URL)
         for _ in range(3):
-            assert (await world.certificates.renew(SHOP, "due")).certificate.actual_issuer == "second"
-        reconfigure(world, "test", ca_dir_url="https://ca.test/dir")
-        assert (await world.certificates.renew(SHOP, "due")).certificate.actual_issuer == "test"
+            assert (await harness.certificates.renew(SHOP, "due")).certificate.actual_issuer == "second"
+        reconfigure(harness, "test", ca_dir_url="https://ca.test/dir")
+        assert (await harness.certificates.renew(SHOP, "due")).certificate.actual_issuer == "test"
 
 
 @pytest.mark.parametrize(
@@ -140,14 +140,14 @@ async def test_failover_does_not_make_another_ca_acceptable():
 )
 async def test_fallback_is_preferred_to_a_bad_chain_and_a_bad_chain_to_a_leaked_key(is_leaked, fallback_fault, issuer):
     second = FaultyCa()
-    async with open_world(ca=FaultyCa(), fallback={"second": second}) as world:
-        first = await world.certificates.request(ALICE, shop_params())
+    async with open_harness(ca=FaultyCa(), fallback={"second": second}) as harness:
+        first = await harness.certificates.request(ALICE, shop_params())
         if is_leaked:
-            world.issuing.version_checker.revoked.record_leaked_key(first)
-        world.ca.fault = "no chain"
+            harness.issuing.version_checker.revoked.record_leaked_key(first)
+        harness.ca.fault = "no chain"
         second.fault = fallback_fault
-        assert (await world.certificates.renew(SHOP, "due")).certificate.actual_issuer == issuer
-        assert not world.issuing.open_orders.records
+        assert (await harness.certificates.renew(SHOP, "due")).certificate.actual_issuer == issuer
+        assert not harness.issuing.open_orders.records
 
 
 @pytest.mark.parametrize(("is_leaked", "issuer"), [(False, "test"), (True, "second")])
@@ -155,55 +155,55 @@ async def test_stuck_order_fails_over_early_only_if_it_is_urgent(autojump_clock,
     async def fail_download(*_):
         raise IssuerUnavailable("no ACME response", 60)
 
-    async with open_world(ca=FaultyCa(), fallback={"second": FaultyCa()}) as world:
-        first = await world.certificates.request(ALICE, shop_params())
+    async with open_harness(ca=FaultyCa(), fallback={"second": FaultyCa()}) as harness:
+        first = await harness.certificates.request(ALICE, shop_params())
         if is_leaked:
-            world.issuing.version_checker.revoked.record_leaked_key(first)
-        monkeypatch.setattr(world.ca, "download_certificate", fail_download)
+            harness.issuing.version_checker.revoked.record_leaked_key(first)
+        monkeypatch.setattr(harness.ca, "download_certificate", fail_download)
         with pytest.raises(OrderInProgress):
-            await world.certificates.renew_for_administrator(SHOP)
+            await harness.certificates.renew_for_administrator(SHOP)
         await trio.sleep(15 * 60)
-        assert world.state.certificates.get(SHOP.key).actual_issuer == issuer
+        assert harness.state.certificates.get(SHOP.key).actual_issuer == issuer
 
 
 async def test_saving_a_stored_issuer_accepts_its_ca():
-    async with open_world() as world:
-        await world.certificates.request(ALICE, shop_params())
-        reconfigure(world, "test", ca_dir_url=STAGING_URL, is_stored=True)
-        assert "staging" in (await world.certificates.renew(SHOP, "due")).certificate.ca
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, shop_params())
+        reconfigure(harness, "test", ca_dir_url=STAGING_URL, is_stored=True)
+        assert "staging" in (await harness.certificates.renew(SHOP, "due")).certificate.ca
 
 
 async def test_bulk_preview_names_a_compromised_key_and_a_changed_ca(autojump_clock):
     async with open_renewing() as renewing:
-        world = renewing.world
-        first = await world.certificates.request(ALICE, shop_params(csr=csr_for("example.com", "www.example.com")))
-        world.issuing.version_checker.revoked.record_leaked_key(first)
-        reconfigure(world, "test", ca_dir_url=STAGING_URL)
+        harness = renewing.harness
+        first = await harness.certificates.request(ALICE, shop_params(csr=csr_for("example.com", "www.example.com")))
+        harness.issuing.version_checker.revoked.record_leaked_key(first)
+        reconfigure(harness, "test", ca_dir_url=STAGING_URL)
         await trio.sleep(1)
-        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))
+        preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))
         assert "compromised" in str(preview.warnings)
         assert "staging CA" in str(preview.warnings)
 
 
 @pytest.mark.parametrize("url", ["https://acme-v02.api.letsencrypt.org/acme/cert/1", "vault:pki/servers/01:02"])
 async def test_format_25_has_no_ca_and_is_protected_by_its_download_url(monkeypatch, url):
-    async with open_world() as world:
+    async with open_harness() as harness:
         with monkeypatch.context() as patch:
-            patch.setattr(world.cluster, "get_data_format", lambda: formats.VERSION_CHECK - 1)
-            first = await world.certificates.request(ALICE, shop_params())
+            patch.setattr(harness.cluster, "get_data_format", lambda: formats.VERSION_CHECK - 1)
+            first = await harness.certificates.request(ALICE, shop_params())
         assert {"ca", "primary_ca"}.isdisjoint(stored_certificate_to_json(first))
-        await world.certificates.modify_record(SHOP, lambda stored: attrs.evolve(stored, url=url))
-        reconfigure(world, "test", ca_dir_url=STAGING_URL)
+        await harness.certificates.modify_record(SHOP, lambda stored: attrs.evolve(stored, url=url))
+        reconfigure(harness, "test", ca_dir_url=STAGING_URL)
         with pytest.raises(OrderHeld, match="staging"):
-            await world.certificates.renew(SHOP, "due")
+            await harness.certificates.renew(SHOP, "due")
 
 
 async def test_format_25_renews_at_its_issuer_and_then_has_its_ca(monkeypatch):
-    async with open_world() as former:
+    async with open_harness() as former:
         monkeypatch.setattr(former.cluster, "get_data_format", lambda: formats.VERSION_CHECK - 1)
         await former.certificates.request(ALICE, shop_params())
-    async with open_world(former.storage) as world:
-        assert (await world.certificates.renew(SHOP, "due")).certificate.ca.startswith("ca.test#")
+    async with open_harness(former.storage) as harness:
+        assert (await harness.certificates.renew(SHOP, "due")).certificate.ca.startswith("ca.test#")
 
 
 def test_id_of_a_ca_has_no_secret_of_the_directory_url():

@@ -10,16 +10,16 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.harness import open_api
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 
 
 @pytest.mark.parametrize("reuse_key", [True, False, None])
 async def test_renewals_and_edits_keep_the_key_only_on_request(reuse_key):
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params(reuse_key=reuse_key))
-        renewed = await world.certificates.renew(first.certificate.id, "test")
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(reuse_key=reuse_key))
+        renewed = await harness.certificates.renew(first.certificate.id, "test")
         # Leaves out `reuse_key`.
-        edited = await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
+        edited = await harness.certificates.update(ALICE, certificate_params(san="www.example.com"))
         assert len({first.cert, renewed.cert, edited.cert}) == 3
         assert len({first.private_key, renewed.private_key, edited.private_key}) == (1 if reuse_key else 3)
 
@@ -42,34 +42,34 @@ async def test_setting_is_changed_without_an_order_through_the_api():
     "change", [{"key_type": "ec384"}, {"san": "www.example.com", "revoke": True, "reason": "keyCompromise"}]
 )
 async def test_key_is_replaced_for_another_key_type_or_a_compromise(change):
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params(reuse_key=True))
-        second = await world.certificates.update(ALICE, certificate_params(**change))
-        third = await world.certificates.renew(first.certificate.id, "test")
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(reuse_key=True))
+        second = await harness.certificates.update(ALICE, certificate_params(**change))
+        third = await harness.certificates.renew(first.certificate.id, "test")
         assert first.private_key != second.private_key == third.private_key
 
 
 async def test_key_is_replaced_after_an_earlier_version_was_revoked_for_a_compromise():
-    async with open_world() as world:
-        first = await world.certificates.request(ALICE, certificate_params(reuse_key=True))
-        await world.certificates.renew(first.certificate.id, "test")
-        await world.certificates.update(
+    async with open_harness() as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(reuse_key=True))
+        await harness.certificates.renew(first.certificate.id, "test")
+        await harness.certificates.update(
             ALICE, certificate_params(revoke=True, reason=RevocationReason.keyCompromise.name)
         )
-        assert (await world.certificates.renew(first.certificate.id, "test")).private_key != first.private_key
+        assert (await harness.certificates.renew(first.certificate.id, "test")).private_key != first.private_key
 
 
 async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
     async with open_api() as api:
-        certificates = api.world.certificates
+        certificates = api.harness.certificates
         first = await certificates.request(ALICE, certificate_params())
-        api.world.state.tokens.put(ALICE.id, ALICE)
+        api.harness.state.tokens.put(ALICE.id, ALICE)
         installed = InstalledCertificate(issuer="test", domain="example.com", fingerprint="a" * 64, keep_key=True)
         api.services.activity.reports.accept_report(
             "alice", AgentHostReport(host="mx1", certificates=(installed,)), sender=ALICE.id
         )
         assert (await certificates.renew(first.certificate.id, "test")).private_key == first.private_key
-        api.world.state.tokens.remove(ALICE.id)
+        api.harness.state.tokens.remove(ALICE.id)
         assert (await certificates.renew(first.certificate.id, "test")).private_key != first.private_key
 
 
@@ -78,7 +78,7 @@ async def test_setting_waits_until_all_nodes_are_upgraded():
         def get_data_format(self):
             return formats.DISCOVERY
 
-    async with open_world(cluster=MixedCluster()) as world:
+    async with open_harness(cluster=MixedCluster()) as harness:
         with pytest.raises(InvalidRequest, match="upgrade all nodes first"):
-            await world.certificates.request(ALICE, certificate_params(reuse_key=True))
-        await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params(reuse_key=True))
+        await harness.certificates.request(ALICE, certificate_params())

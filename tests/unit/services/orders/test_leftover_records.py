@@ -19,7 +19,7 @@ from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.samples import challenge_records
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.services.orders.leftover_records import LeftoverRecordSite, leave_records
 
 LEFT = "certificates/.acme-manager/left-records"
@@ -122,30 +122,30 @@ async def test_unremovable_records_of_an_earlier_process_are_tracked(site: Lefto
 
 
 async def test_leftover_records_are_stored_before_the_order_record_is_removed() -> None:
-    async with open_world() as world:
-        orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
+    async with open_harness() as harness:
+        orders, order = harness.issuing.open_orders, PlacedOrder("https://ca/1")
         left = orders.orphaned_txt_records.solvers.record_state.leftover_records
         left.update(dict.fromkeys(map(parse_txt_challenge_record, challenge_records("a", "b"))))
-        stored = await world.certificates.request(ALICE, certificate_params())
-        assert len(await world.storage.list(LEFT)) == 2
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        assert len(await harness.storage.list(LEFT)) == 2
         left.update(dict.fromkeys(map(parse_txt_challenge_record, challenge_records("c"))))
         await orders.write(OrderRecord(certificate=stored.certificate, csr=b"csr", expected=1, order=order))
         await orders.withdraw(stored.certificate.id)
-        assert len(await world.storage.list(LEFT)) == 3
+        assert len(await harness.storage.list(LEFT)) == 3
 
 
 @pytest.mark.parametrize("is_resumed", [True, False])
 async def test_records_of_an_interrupted_order_are_tracked_after_its_issuer_was_deleted(is_resumed: bool) -> None:
-    async with open_world() as world:
-        orders = world.issuing.open_orders
-        stored = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        orders = harness.issuing.open_orders
+        stored = await harness.certificates.request(ALICE, certificate_params())
         requested = replace(stored.certificate, issuer="deleted")
         order = PlacedOrder("https://ca/1", traces=tuple(challenge_records("a", "b")))
         await orders.write(OrderRecord(certificate=requested, csr=b"csr", expected=0, order=order))
         if is_resumed:
             with pytest.raises(InvalidRequest, match="deleted"):
-                await world.issuing.issue(requested, Mock(), reason="resumed")
+                await harness.issuing.issue(requested, Mock(), reason="resumed")
         else:
             await orders.withdraw(requested.id)
         await orders.orphaned_txt_records.save()
-        assert len(await world.storage.list(LEFT)) == 2
+        assert len(await harness.storage.list(LEFT)) == 2

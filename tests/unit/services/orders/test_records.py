@@ -13,7 +13,7 @@ from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_world
+from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_harness
 
 KEY = "certificates/.acme-manager/orders/alice/test/example.com"
 
@@ -48,50 +48,50 @@ async def test_the_record_of_a_dead_leader_that_the_network_delivers_late_is_rep
             noted.append(((await storage.get(KEY)).value or {})["order_url"])
 
     storage, noted = MemoryStorage(FixedClock()), list[str]()
-    async with open_world(storage, before=before_step) as world:
-        world.cluster.put("challenge/late", b"answer")
+    async with open_harness(storage, before=before_step) as harness:
+        harness.cluster.put("challenge/late", b"answer")
         order = PlacedOrder("https://ca/1", ({"token": "late", "answer": "answer"},))
         certificate = Certificate(owner="alice", issuer="test", domain="example.com")
         dead = OrderRecordStore(storage, "certificates", lambda: formats.NEWEST)
         await dead.write(OrderRecord(certificate=certificate, csr=b"csr", expected=0, order=order))
-        await world.certificates.request(ALICE, certificate_params())
+        await harness.certificates.request(ALICE, certificate_params())
         assert noted == ["https://ca.test/order/1"]
         assert await storage.list("certificates/.acme-manager/orders") == []
-        assert list(world.cluster.items("challenge/")) == []
+        assert list(harness.cluster.items("challenge/")) == []
 
 
 async def test_unreadable_late_record_is_replaced_too() -> None:
     storage = MemoryStorage(FixedClock())
-    async with open_world(storage) as world:
+    async with open_harness(storage) as harness:
         await storage.put(KEY, {"order_expected": "many"}, expected=0)
-        await world.certificates.request(ALICE, certificate_params())
+        await harness.certificates.request(ALICE, certificate_params())
         assert await storage.list("certificates/.acme-manager/orders") == []
 
 
 async def test_pending_revocation_of_an_order_runs_before_deletion() -> None:
-    async with open_world() as world:
-        old = await world.certificates.request(ALICE, certificate_params())
-        await world.certificates.renew(old.certificate.id, "a test")
-        orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
+    async with open_harness() as harness:
+        old = await harness.certificates.request(ALICE, certificate_params())
+        await harness.certificates.renew(old.certificate.id, "a test")
+        orders, order = harness.issuing.open_orders, PlacedOrder("https://ca/1")
         record = OrderRecord(
             certificate=old.certificate, csr=b"csr", expected=1, revoke=RevocationReason.superseded, order=order
         )
         await orders.write(record)
         orders.to_revoke.add(record.certificate.id.key)
         await orders.withdraw(record.certificate.id)
-        assert world.ca.revoked == [(old.cert, RevocationReason.superseded)]
+        assert harness.ca.revoked == [(old.cert, RevocationReason.superseded)]
         assert (orders.records, orders.to_revoke) == ({}, set())
 
 
 async def test_leader_forgets_orders_of_its_earlier_terms() -> None:
     certificate, order = Certificate(owner="alice", issuer="test", domain="example.com"), PlacedOrder("https://ca/1")
-    async with open_world() as world:
-        orders = world.issuing.open_orders
+    async with open_harness() as harness:
+        orders = harness.issuing.open_orders
         orders.to_revoke.add(certificate.id.key)
         await orders.write(OrderRecord(certificate=certificate, csr=b"csr", expected=1, order=order))
         assert orders.to_revoke == set()  # but of the certificate that has replaced it
         orders.to_revoke.add(certificate.id.key)
-        await world.storage.purge(KEY)
+        await harness.storage.purge(KEY)
         assert (await orders.load(), orders.records, orders.to_revoke) == ([], {}, set())
 
 
@@ -110,8 +110,8 @@ async def test_any_node_can_tell_which_versions_an_order_is_about_to_revoke(
     certificate, order = Certificate(owner="alice", issuer="test", domain="example.com"), PlacedOrder("https://ca/1")
     facts = [CertificateVersion(version=number, created=NOW) for number in (1, 2, 3)]
     replaced = [LoadedVersion(info=version, stored=StoredCertificate(certificate=certificate)) for version in facts]
-    async with open_world() as world:
-        orders = world.issuing.open_orders
+    async with open_harness() as harness:
+        orders = harness.issuing.open_orders
         assert list(await orders.find_versions_about_to_be_revoked(certificate.id, replaced)) == []
         await orders.write(OrderRecord(certificate=certificate, csr=b"csr", expected=2, revoke=revoke, order=order))
         assert list(await orders.find_versions_about_to_be_revoked(certificate.id, replaced)) == versions
@@ -148,8 +148,8 @@ async def test_a_private_key_that_was_pasted_into_a_request_goes_from_all_versio
 
 
 async def test_order_is_completed_even_if_its_predecessor_is_missing_from_storage() -> None:
-    async with open_world() as world:
-        orders = world.issuing.open_orders
+    async with open_harness() as harness:
+        orders = harness.issuing.open_orders
         certificate, order = (
             Certificate(owner="alice", issuer="test", domain="example.com"),
             PlacedOrder("https://ca/1"),

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import AcmeManagerError, DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup
-from tests.unit.services.harness import ALICE, open_world
+from tests.unit.services.harness import ALICE, open_harness
 from tests.unit.services.orders.dns_zone import PARAMS, Zone, save_credentials
 
 NOTHING = {"removed": 0, "left": 0}
@@ -23,19 +23,19 @@ NOTHING = {"removed": 0, "left": 0}
 @pytest.mark.parametrize("change", ["none", "edited", "deleted"])
 async def test_ignored_removal_is_retried_with_the_credentials_that_wrote_the_record(change, autojump_clock):
     zone = Zone(ignores_removals=True)
-    async with open_world() as world:
-        await zone.connect(world)
-        leftovers = world.issuing.open_orders.orphaned_txt_records
-        await world.certificates.request(ALICE, PARAMS)
+    async with open_harness() as harness:
+        await zone.connect(harness)
+        leftovers = harness.issuing.open_orders.orphaned_txt_records
+        await harness.certificates.request(ALICE, PARAMS)
         assert await leftovers.run_once() == NOTHING  # the provider may only be slow
         await trio.sleep(601)
         assert await leftovers.run_once() == {"removed": 0, "left": 2}
         zone.ignores_removals = False
         if change == "deleted":
-            await world.services.issuer_settings.delete_dns_credentials("zone", force=True)
+            await harness.services.issuer_settings.delete_dns_credentials("zone", force=True)
             assert not zone.records
         elif change == "edited":
-            await save_credentials(world, "other-account")
+            await save_credentials(harness, "other-account")
         await trio.sleep(61)
         assert (await leftovers.run_once())["left"] == 0
         assert not zone.records
@@ -44,10 +44,10 @@ async def test_ignored_removal_is_retried_with_the_credentials_that_wrote_the_re
 @pytest.mark.parametrize("case", ["slow", "overwriting", "fixed wait", "unreachable"])
 async def test_no_leftover_is_reported_without_evidence(case, autojump_clock):
     zone = Zone(ignores_removals=True)
-    async with open_world() as world:
-        await zone.connect(world)
-        solvers = world.base.solvers
-        await world.certificates.request(ALICE, PARAMS)
+    async with open_harness() as harness:
+        await zone.connect(harness)
+        solvers = harness.base.solvers
+        await harness.certificates.request(ALICE, PARAMS)
         if case == "slow":
             zone.records.clear()
         elif case == "overwriting":
@@ -61,7 +61,7 @@ async def test_no_leftover_is_reported_without_evidence(case, autojump_clock):
             zone.is_reachable = False
         await trio.sleep(601)
         with capture_logs() as logs:
-            assert await world.issuing.open_orders.orphaned_txt_records.run_once() == NOTHING
+            assert await harness.issuing.open_orders.orphaned_txt_records.run_once() == NOTHING
         assert sum(entry["log_level"] == "warning" for entry in logs) == (case == "unreachable")
         assert not solvers.record_state.unconfirmed_removals
 
@@ -76,33 +76,33 @@ class RefusingZone(Zone):
 @pytest.mark.parametrize("was_written", [False, True])
 async def test_refused_record_is_a_leftover_only_if_visible(was_written, autojump_clock):
     zone = RefusingZone()
-    async with open_world() as world:
-        await zone.connect(world)
+    async with open_harness() as harness:
+        await zone.connect(harness)
         with pytest.raises(AcmeManagerError, match="401"):
-            await world.certificates.request(ALICE, PARAMS)
+            await harness.certificates.request(ALICE, PARAMS)
         if not was_written:
             zone.records.clear()
         await trio.sleep(601)
-        result = await world.issuing.open_orders.orphaned_txt_records.run_once()
+        result = await harness.issuing.open_orders.orphaned_txt_records.run_once()
         assert bool(result["left"]) == was_written
 
 
 async def test_retry_with_deleted_credentials_logs_the_error_of_the_provider(autojump_clock):
     value = compute_challenge_txt_value(Challenge(parse_identifier("example.com"), "dns-01", "token", "auth"))
-    async with open_world() as world:
-        await Zone(failing={("remove", value)}, refusal="the zone is locked").connect(world)
-        await world.certificates.request(ALICE, PARAMS)
+    async with open_harness() as harness:
+        await Zone(failing={("remove", value)}, refusal="the zone is locked").connect(harness)
+        await harness.certificates.request(ALICE, PARAMS)
         with capture_logs() as logs:
-            await world.services.issuer_settings.delete_dns_credentials("zone", force=True)
+            await harness.services.issuer_settings.delete_dns_credentials("zone", force=True)
     assert {entry["reason"] for entry in logs if "next_in" in entry} == {"the zone is locked"}
 
 
 async def test_record_that_is_visible_counts_despite_a_library_error(autojump_clock):
     value = compute_challenge_txt_value(Challenge(parse_identifier("example.com"), "dns-01", "token", "auth"))
     zone = Zone(failing={("put", value)})
-    async with open_world() as world:
-        await zone.connect(world)
-        await world.certificates.request(ALICE, PARAMS)
+    async with open_harness() as harness:
+        await zone.connect(harness)
+        await harness.certificates.request(ALICE, PARAMS)
     assert ("put", "_acme-challenge.example.com", value) in zone.calls
     assert not zone.records
 
@@ -110,8 +110,8 @@ async def test_record_that_is_visible_counts_despite_a_library_error(autojump_cl
 @pytest.mark.parametrize("ignores_removals", [False, True])
 async def test_credential_test_says_removed_only_if_the_record_is_gone(ignores_removals, autojump_clock):
     lines: list[str] = []
-    async with open_world() as world:
-        await Zone(ignores_removals=ignores_removals).connect(world)
-        await run_txt_record_write_test(world.base.solvers, "zone", "example.com", lines.append)
+    async with open_harness() as harness:
+        await Zone(ignores_removals=ignores_removals).connect(harness)
+        await run_txt_record_write_test(harness.base.solvers, "zone", "example.com", lines.append)
     assert any(line.endswith(" removed") for line in lines) != ignores_removals
     assert ("removal not confirmed" in lines[-1]) == ignores_removals

@@ -71,19 +71,19 @@ class Ways:
 
     def __init__(self, operating) -> None:
         self.operating = operating
-        self.world = operating.renewing.world
-        self.certificates = self.world.certificates
-        self.services = self.world.services
+        self.harness = operating.renewing.harness
+        self.certificates = self.harness.certificates
+        self.services = self.harness.services
         self.order_numbers = itertools.count()
 
     @property
     def current(self):
-        return self.world.state.certificates.get(SHOP.key)
+        return self.harness.state.certificates.get(SHOP.key)
 
     async def prepare(self, way):
         """Create an earlier and a current version with one key."""
         if way == "request":
-            self.world.ca.sign(LEAF_KEY.public_key(), NAMES)
+            self.harness.ca.sign(LEAF_KEY.public_key(), NAMES)
         elif way == "acme_server":
             await self.acme_server()
             await self.acme_server()
@@ -94,13 +94,13 @@ class Ways:
             await self.certificates.request(ALICE, shop_params(csr="" if way == "key_replacement" else CSR))
             await self.manual_renewal()
         if way == "restoration":
-            await self.world.removal.delete(SHOP, revoke=False)
+            await self.harness.removal.delete(SHOP, revoke=False)
         await trio.sleep(1)
 
     def inject(self, fault):
-        self.world.ca.fault = fault
+        self.harness.ca.fault = fault
         if fault == "compromised key":
-            self.world.issuing.version_checker.revoked.record_leaked_key_hash(
+            self.harness.issuing.version_checker.revoked.record_leaked_key_hash(
                 hash_public_key(encode_public_key_info(LEAF_KEY))
             )
         elif fault == "name in use":
@@ -111,7 +111,7 @@ class Ways:
         elif fault in CHOSEN_CA:
             url = STAGING_URL if fault == "staging CA" else "https://other.test/dir"
             for issuer in ("test", "second"):
-                reconfigure(self.world, issuer, type="acme", ca_dir_url=url)
+                reconfigure(self.harness, issuer, type="acme", ca_dir_url=url)
 
     async def request(self):
         await self.certificates.request(ALICE, shop_params(csr=CSR))
@@ -129,7 +129,7 @@ class Ways:
         await self.certificates.renew_for_administrator(SHOP, allow_in_use=True)
 
     async def scheduled_renewal(self):
-        state = self.world.state
+        state = self.harness.state
         state.publish_renewal_state(SHOP.key, replace(state.get_renewal_state(self.current), forced="due"))
 
     async def key_replacement(self):
@@ -142,21 +142,21 @@ class Ways:
         await self.operating.start("move", all=True, to="second")
 
     async def fallback(self):
-        reconfigure(self.world, "test", FaultyCa(failing(IssuerUnavailable("down"))), fallback=("second",))
+        reconfigure(self.harness, "test", FaultyCa(failing(IssuerUnavailable("down"))), fallback=("second",))
         await self.scheduled_renewal()
 
     async def issuer_change(self):
         await self.certificates.update(ALICE, shop_params(csr=CSR, issuer="second"))
 
     async def resumed_order(self):
-        _, version = await self.world.issuing.store.read_version(SHOP)
+        _, version = await self.harness.issuing.store.read_version(SHOP)
         record = OrderRecord(
             certificate=build_reissue_request(self.current),
             csr=parse_csr(CSR).der,
             expected=version,
             order=PlacedOrder("https://ca.test/order/0"),
         )
-        await self.world.issuing.open_orders.write(record)
+        await self.harness.issuing.open_orders.write(record)
         self.certificates.resume_order(record)
 
     async def acme_server(self):
@@ -172,7 +172,7 @@ class Ways:
         await self.services.certificates.restoration.restore(SHOP, ALICE)
 
     async def upload(self):
-        pem = self.world.ca.sign(LEAF_KEY.public_key(), NAMES) + to_pem(ROOT.certificate) + key_to_pem(LEAF_KEY)
+        pem = self.harness.ca.sign(LEAF_KEY.public_key(), NAMES) + to_pem(ROOT.certificate) + key_to_pem(LEAF_KEY)
         files = [UploadedFile(name="shop.pem", content=pem.encode())]
         await self.services.imports.importer.import_files(ALICE, files, "", ImportOptions(name="shop"))
 
@@ -195,7 +195,7 @@ async def yields_version(way, fault, issuer_type):
     async with open_operating(ca=ca, fallback={"second": ca}) as operating:
         ways = Ways(operating)
         for issuer in ("test", "second"):
-            reconfigure(ways.world, issuer, type=issuer_type, role="servers", fallback=())
+            reconfigure(ways.harness, issuer, type=issuer_type, role="servers", fallback=())
         with ways.services.activity.reports.subscribed():
             await ways.prepare(way)
             before = ways.current.serial if ways.current else None

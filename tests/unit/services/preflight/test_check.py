@@ -36,7 +36,7 @@ from tests.fakes.csr import for_clients
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.socket_server import Follower
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.harness import ALICE, NOW, World, certificate_params, open_world, preflight, with_limits
+from tests.unit.services.harness import ALICE, NOW, Harness, certificate_params, open_harness, preflight, with_limits
 from tests.unit.services.limits.nodes import record_issuance
 
 LETS_ENCRYPT = IssuerMetadata(
@@ -80,7 +80,7 @@ FACTORIES: Mapping[str, ProviderFactory] = {
 
 @attrs.frozen(kw_only=True)
 class PreflightSetup:
-    world: World
+    harness: Harness
     ca: MemoryCa
     lookup: MemoryLookup
     dns: DnsSolverFactory
@@ -103,13 +103,13 @@ async def open_preflight(**changes: Any) -> AsyncIterator[PreflightSetup]:
     ca.said = LETS_ENCRYPT
     lookup = MemoryLookup(RECORDS, zones=("example.com", "auth.test"))
     dns = memory_dns(lookup, FACTORIES)
-    async with open_world(ca=ca) as world:
-        issuers = world.base.issuers
+    async with open_harness(ca=ca) as harness:
+        issuers = harness.base.issuers
         real = IssuerRegistry(
-            issuers._issuers, http_solver=lambda _name, _store: world.challenges, dns_solver=dns.create_solver
+            issuers._issuers, http_solver=lambda _name, _store: harness.challenges, dns_solver=dns.create_solver
         )
-        ready = preflight(world, dns, issuers=real, **changes)
-        yield PreflightSetup(world=world, ca=ca, lookup=lookup, dns=dns, ready=ready)
+        ready = preflight(harness, dns, issuers=real, **changes)
+        yield PreflightSetup(harness=harness, ca=ca, lookup=lookup, dns=dns, ready=ready)
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ async def test_one_invalid_name_does_not_hide_results_of_others(preflight_setup:
 async def test_likely_typo_of_an_existing_domain_is_flagged(preflight_setup: PreflightSetup) -> None:
     result = {"domain": "www.exmaple.com", "san": "192.0.2.1 a.test"}
     assert [result.ok for result in await preflight_setup.about("names", **result)] == [True]
-    await preflight_setup.world.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
+    await preflight_setup.harness.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
     _, doubt = await preflight_setup.about("names", **result)
     assert (doubt.ok, doubt.detail) == (
         None,
@@ -191,8 +191,10 @@ async def test_unconfigured_issuer_is_a_single_failure(preflight_setup: Prefligh
 async def test_no_check_crashes_without_a_valid_name(
     preflight_setup: PreflightSetup, challenge: dict[str, str]
 ) -> None:
-    with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
-    record_issuance(preflight_setup.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
+    with_limits(preflight_setup.harness.base.context.settings, "letsencrypt")
+    record_issuance(
+        preflight_setup.harness.budgets, "test", PlannedOrder(identifiers=(parse_identifier("example.com"),))
+    )
     with capture_logs() as logs:
         results = await preflight_setup.run_checks(domain="not_a..name", **challenge)
     assert [result.check for result in results if result.ok is False] == ["names"]
@@ -411,7 +413,7 @@ def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
 
 async def test_existing_certificate_makes_the_request_an_update(preflight_setup: PreflightSetup) -> None:
     assert (await preflight_setup.only("certificate")).detail == "this is a new certificate"
-    await preflight_setup.world.certificates.request(ALICE, certificate_params())
+    await preflight_setup.harness.certificates.request(ALICE, certificate_params())
     result = await preflight_setup.only("certificate")
     assert result.ok is True
     assert "update the existing certificate" in result.remedy
@@ -424,7 +426,7 @@ async def test_running_operation_fails_the_check_only_on_the_leader(preflight_se
         going.set()
         await done.wait()
 
-    preflight_setup.world.jobs.start_or_join("alice/test/example.com", "a test", work)
+    preflight_setup.harness.jobs.start_or_join("alice/test/example.com", "a test", work)
     await going.wait()
     assert (await preflight_setup.only("operation")).ok is False
     done.set()
@@ -439,11 +441,11 @@ async def test_running_operation_fails_the_check_only_on_the_leader(preflight_se
 
 
 async def test_exhausted_budget_warns_and_fails_only_for_a_configured_limit(preflight_setup: PreflightSetup) -> None:
-    with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
+    with_limits(preflight_setup.harness.base.context.settings, "letsencrypt")
     assert (await preflight_setup.only("budget")).ok is True
     for _ in range(5):
         record_issuance(
-            preflight_setup.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("example.com"),))
+            preflight_setup.harness.budgets, "test", PlannedOrder(identifiers=(parse_identifier("example.com"),))
         )
     result = await preflight_setup.only("budget")
     assert result.ok is None
@@ -451,12 +453,12 @@ async def test_exhausted_budget_warns_and_fails_only_for_a_configured_limit(pref
     assert result.remedy.startswith(f"if the CA refuses, wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
     assert (await preflight_setup.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
-    preflight_setup.world.state.publish_certificate(present)
+    preflight_setup.harness.state.publish_certificate(present)
     configured = TokenBucketLimit(5, 7 * 86400)
-    with_limits(preflight_setup.world.base.context.settings, "letsencrypt", certificates_per_set=configured)
+    with_limits(preflight_setup.harness.base.context.settings, "letsencrypt", certificates_per_set=configured)
     assert (await preflight_setup.only("budget")).ok is False
     window = AriRenewalWindow(start=NOW, end=NOW + timedelta(days=1))
-    preflight_setup.world.state.publish_renewal_state(present.id.key, RenewalState(leaf="f", ari=window))
+    preflight_setup.harness.state.publish_renewal_state(present.id.key, RenewalState(leaf="f", ari=window))
     assert (await preflight_setup.only("budget")).ok is True  # the CA wants it replaced at this time
 
 
@@ -489,8 +491,8 @@ async def test_lookups_are_bounded_for_too_many_names(preflight_setup: Preflight
 
 
 async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight_setup: PreflightSetup) -> None:
-    await preflight_setup.world.certificates.request(ALICE, certificate_params())
-    certificate = preflight_setup.world.state.certificates.get("alice/test/example.com")
+    await preflight_setup.harness.certificates.request(ALICE, certificate_params())
+    certificate = preflight_setup.harness.state.certificates.get("alice/test/example.com")
     binding = CertificateBinding(key=certificate.key, uid=certificate.uid)
     by_name = {"domains": ("example.com",), "limits_reading": True}
     for id, facts in {
@@ -500,7 +502,7 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight
         "of bob": {"username": "bob"},
         "writes": {**by_name, "scope": (Scope.CREATE,)},
     }.items():
-        preflight_setup.world.state.tokens.put(id, attrs.evolve(ALICE, id=id, **{"scope": (Scope.READ,), **facts}))
+        preflight_setup.harness.state.tokens.put(id, attrs.evolve(ALICE, id=id, **{"scope": (Scope.READ,), **facts}))
     assert [result.ok for result in await preflight_setup.about("certificate")] == [True]
     _, warning = await preflight_setup.about("certificate", san="new.example.com")
     assert (warning.ok, warning.detail) == (
@@ -511,8 +513,10 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight
 
 async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation() -> None:
     async with open_preflight() as setup:
-        world = setup.world
-        ahead = SkippedChallengeMonitor(deps=setup.ready.deps, attempts=world.services.activity.attempts, dns=setup.dns)
+        harness = setup.harness
+        ahead = SkippedChallengeMonitor(
+            deps=setup.ready.deps, attempts=harness.services.activity.attempts, dns=setup.dns
+        )
         for domain, provider, steps in (
             ("www.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.VALIDATED)),
             # In a zone that the provider does not serve.
@@ -524,13 +528,13 @@ async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation(
             ("open.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.PRESENTED, IssuanceStep.VALIDATED)),
         ):
             certificate = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
-            world.state.certificates.put(certificate.id.key, certificate)
+            harness.state.certificates.put(certificate.id.key, certificate)
             with (
-                world.services.activity.attempts.subscribed(),
-                world.services.activity.attempts.record_attempt(certificate.id, "renewal"),
+                harness.services.activity.attempts.subscribed(),
+                harness.services.activity.attempts.record_attempt(certificate.id, "renewal"),
             ):
                 for step in steps:
-                    world.progress.publish_step(certificate.id, step)
+                    harness.progress.publish_step(certificate.id, step)
         with capture_logs() as logs:
             for _ in range(2):
                 assert await ahead.check_skipped_challenges() == {"checked": 2, "failing": 1}

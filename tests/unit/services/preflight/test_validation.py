@@ -14,7 +14,7 @@ from acme_manager.errors import LEADER_LOG_HINT, HookFailed, IssuerUnavailable, 
 from tests.fakes.ca import MemoryCa
 from tests.fakes.plugins import plugin
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, Harness, certificate_params, open_harness
 
 
 class Notes:
@@ -39,41 +39,43 @@ def notes(tmp_path: Path) -> Notes:
 
 
 @asynccontextmanager
-async def world_with(*plugins: Plugin, **options: object) -> AsyncIterator[World]:
-    async with open_world(common=CommonConfig(plugins=plugins), **options) as world:  # type: ignore[arg-type]
-        yield world
+async def harness_with(*plugins: Plugin, **options: object) -> AsyncIterator[Harness]:
+    async with open_harness(common=CommonConfig(plugins=plugins), **options) as harness:  # type: ignore[arg-type]
+        yield harness
 
 
 async def test_hooks_run_in_order_before_each_order_with_names_issuer_and_challenge(notes: Notes) -> None:
     dns = plugin(notes.folder, "exit 1", "dns")
-    async with world_with(notes.hook("first"), dns, notes.hook("second")) as world:
-        first = await world.certificates.request(ALICE, certificate_params(san="*.b.example.com", dns_challenge="any"))
+    async with harness_with(notes.hook("first"), dns, notes.hook("second")) as harness:
+        first = await harness.certificates.request(
+            ALICE, certificate_params(san="*.b.example.com", dns_challenge="any")
+        )
         expected_call = "3 example.com,*.b.example.com test dns"
         assert notes.lines == [f"first {expected_call}", f"second {expected_call}"]
-        await world.certificates.renew(first.certificate.id, "it is time")
-        await world.certificates.update(ALICE, certificate_params(san="c.example.com", http_challenge="kvring"))
+        await harness.certificates.renew(first.certificate.id, "it is time")
+        await harness.certificates.update(ALICE, certificate_params(san="c.example.com", http_challenge="kvring"))
         assert notes.lines[2::2] == [f"first {expected_call}", "first 3 example.com,c.example.com test http"]
         call_count = len(notes.lines)
-        await world.certificates.update(
+        await harness.certificates.update(
             ALICE, certificate_params(san="c.example.com", http_challenge="kvring", labels="a=b")
         )
-        await world.removal.delete(first.certificate.id, revoke=True)
+        await harness.removal.delete(first.certificate.id, revoke=True)
         assert len(notes.lines) == call_count
 
 
 async def test_hook_refusal_stops_the_request_before_anything_is_spent_or_written(notes: Notes) -> None:
     refusing = notes.hook("no", 'echo "out planted"; echo "planted: not on a friday" >&2; exit 4')
-    async with world_with(refusing, notes.hook("later")) as world:
+    async with harness_with(refusing, notes.hook("later")) as harness:
         with capture_logs() as logs, pytest.raises(OrderRejectedByHook) as caught:
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert str(caught.value) == (
             "the certificate was not ordered: the pre-issuance hook 'no' rejected the order with exit code 4; "
             f"{LEADER_LOG_HINT}"
         )
         assert notes.lines == ["no 3 example.com test http"]
-        assert world.ca.requests == []
-        assert world.budgets.get_ledger("test") == {}
-        assert await world.storage.list("") == []
+        assert harness.ca.requests == []
+        assert harness.budgets.get_ledger("test") == {}
+        assert await harness.storage.list("") == []
         (line,) = [line for line in logs if line["event"] == "plugin ended"]
         assert (line["log_level"], line["stderr"]) == ("warning", "****: not on a friday")
         assert "planted" not in str(logs)
@@ -82,10 +84,10 @@ async def test_hook_refusal_stops_the_request_before_anything_is_spent_or_writte
 async def test_unavailable_hook_refuses_the_request(notes: Notes) -> None:
     hook = notes.hook("changed")
     hook.path.write_text("#!/bin/sh\n# another\n")
-    async with world_with(hook) as world:
+    async with harness_with(hook) as harness:
         with pytest.raises(HookFailed, match=r"plugin 'changed' was not run: .* does not match its checksum"):
-            await world.certificates.request(ALICE, certificate_params())
-        assert world.ca.requests == []
+            await harness.certificates.request(ALICE, certificate_params())
+        assert harness.ca.requests == []
 
 
 async def test_resumed_order_is_not_validated_again(notes: Notes) -> None:
@@ -95,21 +97,21 @@ async def test_resumed_order_is_not_validated_again(notes: Notes) -> None:
         if step == "validate":
             raise IssuerUnavailable("the CA is away")
 
-    async with open_world(storage, before=away, common=common) as world:
+    async with open_harness(storage, before=away, common=common) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, certificate_params())
+            await harness.certificates.request(ALICE, certificate_params())
         assert len(notes.lines) == 1
-    async with open_world(storage, common=common) as world:
-        await world.certificates.wait_for_order(CertificateId("alice", "test", "example.com"))
-        assert (len(world.ca.issued), len(notes.lines)) == (1, 1)
+    async with open_harness(storage, common=common) as harness:
+        await harness.certificates.wait_for_order(CertificateId("alice", "test", "example.com"))
+        assert (len(harness.ca.issued), len(notes.lines)) == (1, 1)
 
 
 async def test_fallback_issuer_is_validated_under_its_own_name(notes: Notes) -> None:
     async def away(step: str) -> None:
         raise IssuerUnavailable("the CA answers 503")
 
-    async with world_with(notes.hook("first"), ca=MemoryCa(away), fallback={"second": MemoryCa()}) as world:
-        await world.certificates.request(ALICE, certificate_params())
+    async with harness_with(notes.hook("first"), ca=MemoryCa(away), fallback={"second": MemoryCa()}) as harness:
+        await harness.certificates.request(ALICE, certificate_params())
     assert [line.split()[3] for line in notes.lines] == ["test", "second"]
 
 

@@ -18,13 +18,13 @@ from acme_manager.services.private_ca.offline_changes import (
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
-from tests.unit.services.harness import NOW, MovableClock, open_world
+from tests.unit.services.harness import NOW, MovableClock, open_harness
 
 
 async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:
     clock, (root, key) = MovableClock(), new_root()
-    async with open_world(clock=clock) as world:
-        settings, base = world.base.context.settings, world.base
+    async with open_harness(clock=clock) as harness:
+        settings, base = harness.base.context.settings, harness.base
         private_ca = attrs.evolve(settings.issuers["test"], type=VAULT_PKI)
         settings.apply_config(attrs.evolve(settings.config, issuers={"house": private_ca}))
         await import_from_offline_root(base.storage, base.certificate_prefix, build_root_crl(root, key, NOW), NOW)
@@ -39,10 +39,10 @@ async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:
 
 
 async def test_former_leader_changes_no_record_of_a_private_ca() -> None:
-    async with open_world() as world:
-        records = PrivateCaRecords(world.base.collections)
+    async with open_harness() as harness:
+        records = PrivateCaRecords(harness.base.collections)
         await records.replace_builtin_bundle("", "current")
-        world.cluster.leading = False
+        harness.cluster.leading = False
         with pytest.raises(NotLeader):
             await records.replace_builtin_bundle("current", "late")
         with pytest.raises(NotLeader):
@@ -53,14 +53,14 @@ async def test_former_leader_changes_no_record_of_a_private_ca() -> None:
 
 async def test_failed_copy_of_a_revoked_certificate_counts_as_missing() -> None:
     certificate = x509.load_pem_x509_certificate(CrlCa().root.encode())
-    async with open_world() as world:
-        records = PrivateCaRecords(world.base.collections)
+    async with open_harness() as harness:
+        records = PrivateCaRecords(harness.base.collections)
         with (
-            patch.object(world.storage, "put", side_effect=StorageUnavailable("down")),
+            patch.object(harness.storage, "put", side_effect=StorageUnavailable("down")),
             pytest.raises(StorageUnavailable),
         ):
             await records.add_revoked(certificate)
-        await world.base.collections.catch_up()
+        await harness.base.collections.catch_up()
         assert await records.list_revoked_serials() == set()
         await records.add_revoked(certificate)
         assert await records.list_revoked_serials() == {certificate.serial_number}

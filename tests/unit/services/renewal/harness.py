@@ -22,7 +22,7 @@ from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalSchedu
 from acme_manager.services.runtime.background_tasks import Loop, WorkerGroup, WorkerRunTracker, wrap_loop_in_context
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import NOW, World, open_world, with_limits, worker_metrics
+from tests.unit.services.harness import NOW, Harness, open_harness, with_limits, worker_metrics
 
 HOUR = 3600.0
 DAY = 24 * HOUR
@@ -64,7 +64,7 @@ class FakeBudget:
 
 @attrs.frozen(kw_only=True)
 class Renewing:
-    world: World
+    harness: Harness
     ca: MemoryCa
     renewals: RenewalScheduler
     plans: RenewalPlanner
@@ -90,11 +90,11 @@ async def open_renewing(
     storage: MemoryStorage | None = None,
     limits: str = "",
     clock: MovingClock | None = None,
-    **world: Any,
+    **harness: Any,
 ) -> AsyncIterator[Renewing]:
     """Set up a leader; the caller starts `run`. `limits` names a rate limit preset that replaces the fake budget."""
     clock = clock or MovingClock()
-    async with open_world(storage or MemoryStorage(clock), common=common, clock=clock, **world) as opened:
+    async with open_harness(storage or MemoryStorage(clock), common=common, clock=clock, **harness) as opened:
         ca = opened.ca
         ca.now = clock.now
         ca.said = IssuerMetadata(renewal_info=ari)
@@ -123,7 +123,7 @@ async def open_renewing(
             6 * HOUR, "renewal", renewals.run_once, renewals.wakeup
         )
         yield Renewing(
-            world=opened,
+            harness=opened,
             ca=ca,
             renewals=renewals,
             plans=plans,

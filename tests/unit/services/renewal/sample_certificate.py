@@ -9,6 +9,6 @@ ID = CertificateId("alice", "test", "example.com")
 
 
 def current_certificate(renewing: Renewing, id: CertificateId = ID) -> Certificate:
-    certificate = renewing.world.state.certificates.get(id.key)
+    certificate = renewing.harness.state.certificates.get(id.key)
     assert certificate is not None
     return certificate

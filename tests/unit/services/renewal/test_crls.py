@@ -38,10 +38,10 @@ def worker(
         fetched.append(f"{config.name} {url}")
         return answer()
 
-    world = renewing.world
+    harness = renewing.harness
     checker = CrlRevocationChecker(
-        deps=world.base,
-        revoked=RevokedSerials(world.base),
+        deps=harness.base,
+        revoked=RevokedSerials(harness.base),
         result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
         fetch=fetch,
     )
@@ -53,7 +53,7 @@ async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing:
-        certificates, ca, fetched, revoked = renewing.world.certificates, renewing.ca, list[str](), list[str]()
+        certificates, ca, fetched, revoked = renewing.harness.certificates, renewing.ca, list[str](), list[str]()
         ca.crl_url = URL
         first, second = [
             await certificates.request(ALICE, certificate_params(domain=f"{label}.example")) for label in "ab"
@@ -62,7 +62,7 @@ async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
         async with run_in_background(renewing.run, crls):
             await trio.sleep(DAY)
             assert fetched == [f"test {URL}"]  # once for both
-            assert renewing.world.state.renewals.get(first.certificate.key) is None
+            assert renewing.harness.state.renewals.get(first.certificate.key) is None
             revoked.append(first.cert)
             crls.revoked.record_revocation(first)  # by a leader that died before it could delete or mark it
             await trio.sleep(DAY)
@@ -76,7 +76,7 @@ async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
 async def test_renewal_reports_revocation_as_its_reason() -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url = URL
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         crls = worker(renewing, lambda: renewing.ca.crl(stored.cert), [])
         assert await crls.run_once() == {"good": 0, "revoked": 1, "unknown": 0}
         description = renewing.plans.describe_renewal(stored.certificate)
@@ -86,9 +86,9 @@ async def test_renewal_reports_revocation_as_its_reason() -> None:
 
 async def test_private_ca_revocation_is_detected_without_a_crl_url() -> None:
     async with open_renewing() as renewing:
-        settings = renewing.world.base.context.settings
+        settings = renewing.harness.base.context.settings
         stored, other = [
-            await renewing.world.certificates.request(ALICE, certificate_params(domain=f"{label}.test"))
+            await renewing.harness.certificates.request(ALICE, certificate_params(domain=f"{label}.test"))
             for label in "ab"
         ]
         crls = worker(renewing, _away, [])
@@ -101,14 +101,14 @@ async def test_private_ca_revocation_is_detected_without_a_crl_url() -> None:
             renewing.plans.describe_renewal(stored.certificate)["reason"]
             == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
         )
-        assert renewing.world.state.renewals.get(other.certificate.key) is None
+        assert renewing.harness.state.renewals.get(other.certificate.key) is None
 
 
 async def test_a_host_replaces_a_key_for_which_its_ca_has_revoked_the_certificate(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing:
-        certificates, ca = renewing.world.certificates, renewing.ca
+        certificates, ca = renewing.harness.certificates, renewing.ca
         ca.crl_url, csr = URL, csr_for("example.com")
         stored = await certificates.request(ALICE, certificate_params(csr=csr))
         crls = worker(renewing, lambda: ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise), [])
@@ -132,7 +132,7 @@ def _away() -> bytes:
 async def test_unusable_crl_raises_no_alert(defect: str) -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url, ca = URL, renewing.ca
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         answers: dict[str, Callable[[], bytes]] = {
             "away": _away,
             "expired": lambda: ca.crl(stored.cert, age=timedelta(days=8)),
@@ -141,15 +141,15 @@ async def test_unusable_crl_raises_no_alert(defect: str) -> None:
         }
         crls = worker(renewing, answers[defect], [])
         assert await crls.run_once() == {"good": 0, "revoked": 0, "unknown": 1}
-        assert renewing.world.state.renewals.get(stored.certificate.key) is None
+        assert renewing.harness.state.renewals.get(stored.certificate.key) is None
 
 
 async def test_crl_is_skipped_for_an_already_reported_revocation() -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url, fetched = URL, list[str]()
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         crls = worker(renewing, _away, fetched)
-        renewing.world.state.publish_certificate(replace(stored.certificate, revoked_at=1))
+        renewing.harness.state.publish_certificate(replace(stored.certificate, revoked_at=1))
         await crls.run_once()
         assert fetched == []
 
@@ -157,11 +157,11 @@ async def test_crl_is_skipped_for_an_already_reported_revocation() -> None:
 async def test_revoked_certificate_is_due_although_it_has_just_been_renewed() -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url = URL
-        certificates = renewing.world.certificates
+        certificates = renewing.harness.certificates
         first = await certificates.request(ALICE, certificate_params())
         renewed = await certificates.renew(first.certificate.id, "test")
         await worker(renewing, lambda: renewing.ca.crl(renewed.cert), []).run_once()
-        now = renewing.world.base.clock.now()
+        now = renewing.harness.base.clock.now()
         assert renewing.plans.plan_renewal(renewed.certificate, now).due < now + timedelta(minutes=1)
 
 
@@ -179,7 +179,7 @@ async def test_past_window_leads_to_the_revocation_in_the_crl(
     autojump_clock: trio.abc.Clock, case: str, crl_lag: float
 ) -> None:
     async with open_renewing(ari=True) as renewing:
-        certificates = renewing.world.certificates
+        certificates = renewing.harness.certificates
         ca = renewing.ca
         ca.crl_url = URL
         csr = csr_for("example.com") if "own key" in case else ""
@@ -209,7 +209,7 @@ async def test_past_window_leads_to_the_revocation_in_the_crl(
 async def test_later_window_does_not_hide_a_revocation(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url = URL
-        stored = await renewing.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         await worker(
             renewing, lambda: renewing.ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise), []
         ).run_once()
@@ -217,7 +217,7 @@ async def test_later_window_does_not_hide_a_revocation(autojump_clock: trio.abc.
             await trio.sleep(10)
             move_window_into_past(renewing, stored)
             await trio.sleep(10)
-        assert renewing.world.state.get_renewal_state(stored.certificate).is_revoked
+        assert renewing.harness.state.get_renewal_state(stored.certificate).is_revoked
 
 
 async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(autojump_clock: trio.abc.Clock) -> None:
@@ -226,7 +226,7 @@ async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(
         for number in range(10):
             renewing.ca.crl_url = f"{URL}/{number % 2}"
             issued.append(
-                await renewing.world.certificates.request(ALICE, certificate_params(domain=f"h{number}.test"))
+                await renewing.harness.certificates.request(ALICE, certificate_params(domain=f"h{number}.test"))
             )
         fetched = list[str]()
         async with run_in_background(renewing.run, worker(renewing, renewing.ca.crl, fetched)):
@@ -246,8 +246,8 @@ async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(
 async def test_daily_check_covers_earlier_versions_and_reads_storage_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url = URL
-        first = await renewing.world.certificates.request(ALICE, certificate_params())
-        await renewing.world.certificates.renew(first.certificate.id, "test")
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.renew(first.certificate.id, "test")
         crls = worker(renewing, lambda: renewing.ca.crl(first.cert), [])
         assert await crls.run_once() == {"good": 1, "revoked": 1, "unknown": 0}
         assert not crls.revoked.has_leaked_key(first)
@@ -260,7 +260,7 @@ async def test_revocation_releases_a_renewal_that_a_preset_limit_holds_back(auto
         renewing = operating.renewing
         renewing.ca.crl_url = URL
         issued = [
-            await renewing.world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
+            await renewing.harness.certificates.request(ALICE, certificate_params(name=f"n{number}"))
             for number in range(5)
         ]
         await trio.sleep(10)
@@ -279,12 +279,12 @@ async def test_renewal_after_a_past_window_waits_a_limited_time_for_the_crl(
     async with open_renewing(ari=True) as renewing:
         ca = renewing.ca
         ca.crl_url = URL
-        stored = await renewing.world.certificates.request(ALICE, certificate_params(reuse_key=True))
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params(reuse_key=True))
         crl = ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise)
         async with run_in_background(renewing.run, worker(renewing, lambda: crl, [], download_seconds)):
             await trio.sleep(10)
             move_window_into_past(renewing, stored)
             await trio.sleep(40)
-        current = await renewing.world.certificates.get(stored.certificate.id)
+        current = await renewing.harness.certificates.get(stored.certificate.id)
         assert len(ca.placed) == 2
         assert (current.private_key == stored.private_key) is is_key_reused

@@ -44,25 +44,25 @@ def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Cal
 async def test_stored_renewal_date_matches_the_plan_for_backdated_certificates() -> None:
     async with open_renewing() as renewing:
         renewing.ca.lifetime, renewing.ca.backdated = timedelta(days=30), timedelta(hours=1)
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         planned = renewing.plans.plan_renewal(stored.certificate, NOW)
         assert planned is not None
         # Counted from its notBefore, the window of 20 to 30 days would just fit, and have it renewed at once.
         assert planned.code == "share"
         assert parse_go_time(stored.certificate.renewal_date) == planned.due > NOW + timedelta(days=20)
-        changed = await renewing.world.certificates.update(ALICE, certificate_params(labels="a=b"))
+        changed = await renewing.harness.certificates.update(ALICE, certificate_params(labels="a=b"))
         assert changed.certificate.renewal_date == stored.certificate.renewal_date
 
 
 async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, certificate_params())
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         due = (parse_go_time(first.certificate.renewal_date) - NOW).total_seconds()
         await trio.sleep(due - 5)
         assert current_certificate(renewing) == first.certificate
         await trio.sleep(10)
-        second = await renewing.world.certificates.get(ID)
+        second = await renewing.harness.certificates.get(ID)
         assert second.certificate.renewal_count == 1
         assert second.certificate.serial != first.certificate.serial
         assert second.private_key not in ("", first.private_key)
@@ -91,7 +91,7 @@ async def test_unexpected_exception_does_not_stop_later_renewals(
 
     monkeypatch.setattr(RenewalScheduler, "run_once", run)
     async with open_renewing(before=before) as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, certificate_params())
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         due = (parse_go_time(first.certificate.renewal_date) - NOW).total_seconds()
         await trio.sleep(due - 5)
@@ -104,7 +104,7 @@ async def test_unexpected_exception_does_not_stop_later_renewals(
 async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(hours=160)
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         for _ in range(100):
             await trio.sleep(DAY)
@@ -128,7 +128,7 @@ async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(minutes=minutes)
         all_params = [certificate_params(domain=f"{number}.example.com") for number in range(12)]
-        ids = [(await renewing.world.certificates.request(ALICE, params)).certificate.id for params in all_params]
+        ids = [(await renewing.harness.certificates.request(ALICE, params)).certificate.id for params in all_params]
         await trio.sleep(1)
         nursery.start_soon(renewing.run)
         await trio.sleep(60 * minutes - 2)
@@ -141,7 +141,7 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.own_end = NOW + timedelta(days=30)
         with capture_logs() as logs:
-            first = await renewing.world.certificates.request(ALICE, certificate_params())
+            first = await renewing.harness.certificates.request(ALICE, certificate_params())
         assert parse_go_time(first.certificate.expires) == renewing.ca.own_end
         issued, warned = logs[-2:]
         assert (issued["event"], issued["seconds"]) == ("certificate issued", 0)
@@ -158,7 +158,7 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         await trio.sleep(30 * DAY)
         # Clients reject each version of an expired CA, so the server orders again every two days.
         assert current_certificate(renewing).renewal_count == count + 15
-        assert "expired" in renewing.world.state.get_renewal_state(current_certificate(renewing)).defect
+        assert "expired" in renewing.harness.state.get_renewal_state(current_certificate(renewing)).defect
         nursery.cancel_scope.cancel()
 
 
@@ -173,10 +173,10 @@ async def test_old_certificate_is_served_and_stays_due_during_renewal(
             await go.wait()
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, certificate_params())
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep((parse_go_time(first.certificate.renewal_date) - NOW).total_seconds() + 60)
-        assert await renewing.world.certificates.get(ID) == first
+        assert await renewing.harness.certificates.get(ID) == first
         assert renewing.counted("acme_manager_renewals_due") == 1
         go.set()
         await trio.sleep(1)
@@ -190,11 +190,11 @@ async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autoj
         return not NOW + timedelta(days=1) < renewing.ca.now() < NOW + timedelta(days=72)
 
     async with open_renewing(ca=MemoryCa(refusing("caa", until=cured))) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params(renewal_days="20"))
+        await renewing.harness.certificates.request(ALICE, certificate_params(renewal_days="20"))
         with capture_logs() as logs:
             nursery.start_soon(renewing.run)
             await trio.sleep(70 * DAY + 3 * HOUR)
-            state = renewing.world.state.get_renewal_state(current_certificate(renewing))
+            state = renewing.harness.state.get_renewal_state(current_certificate(renewing))
             assert (state.cause, state.cure, state.failures) == ("caa", "person", 4)
             assert state.error == "refused: caa"
             planned = renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now())
@@ -205,7 +205,7 @@ async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autoj
         assert [entry["log_level"] for entry in logs if entry["event"].startswith("renewal fail")].count("error") == 1
         assert len(renewing.ca.placed) <= 7
         assert current_certificate(renewing).renewal_count == 1  # the cause is fixed, and the failure state is cleared
-        assert renewing.world.state.renewals.get(ID.key) is None
+        assert renewing.harness.state.renewals.get(ID.key) is None
         assert renewing.counted("acme_manager_renewal_failures_total", issuer="test", cause="caa") == state.failures + 1
         assert any(entry["event"] == "renewal summary" and entry.get("failed_caa") for entry in logs)
         nursery.cancel_scope.cancel()
@@ -216,17 +216,17 @@ async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock:
     accepts = [True]
     ca = MemoryCa(refusing("badCSR", until=lambda: accepts[0], detail="PUBLIC_KEY_REUSE_NOT_ALLOWED"))
     async with open_renewing(ca=ca) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        await renewing.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         accepts[0] = False
         if by_hand:
             with pytest.raises(IssuanceFailed):
-                await renewing.world.certificates.renew(ID, "requested by somebody")
+                await renewing.harness.certificates.renew(ID, "requested by somebody")
         else:
             nursery.start_soon(renewing.run)
             await trio.sleep(80 * DAY)
         assert renewing.plans.describe_renewal(current_certificate(renewing))["new_key_wanted"]
         accepts[0] = True
-        await renewing.world.certificates.update(ALICE, certificate_params(csr=csr_for("example.com")))
+        await renewing.harness.certificates.update(ALICE, certificate_params(csr=csr_for("example.com")))
         assert "new_key_wanted" not in renewing.plans.describe_renewal(current_certificate(renewing))
         nursery.cancel_scope.cancel()
 
@@ -242,7 +242,7 @@ async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Cl
                 raise IssuerRateLimited("slow down", None, 5 * HOUR)
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep(75 * DAY)
         assert len(tries) == 2
@@ -259,7 +259,7 @@ async def test_retry_after_beyond_certificate_expiry_is_shortened(
             raise IssuerUnavailable("503", retry_after=30 * DAY)
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params(renewal_days="25"))
+        await renewing.harness.certificates.request(ALICE, certificate_params(renewal_days="25"))
         nursery.start_soon(renewing.run)
         await trio.sleep(80 * DAY)
         assert current_certificate(renewing).renewal_count == 1
@@ -271,22 +271,22 @@ async def test_exhausted_budget_defers_renewals_and_names_the_limit(
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         for number in range(3):
-            await renewing.world.certificates.request(
+            await renewing.harness.certificates.request(
                 ALICE, certificate_params(domain=f"{number}.example", renewal_days="30")
             )
         renewing.room.full = (HOUR, "300 new orders per 3h for this account")
         nursery.start_soon(renewing.run)
         await trio.sleep(60 * DAY + 1800)
         assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 3
-        for key, certificate in renewing.world.state.certificates.items():
-            state = renewing.world.state.get_renewal_state(certificate)
+        for key, certificate in renewing.harness.state.certificates.items():
+            state = renewing.harness.state.get_renewal_state(certificate)
             assert (state.waits_for, state.failures) == ("300 new orders per 3h for this account", 0), key
         budget_checks = renewing.room.query_count
         await trio.sleep(HOUR)
         assert renewing.room.query_count == budget_checks + 1  # one for all renewals that wait for the same limit
         renewing.room.full = (0.0, "")
         await trio.sleep(HOUR)
-        assert {certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()} == {1}
+        assert {certificate.renewal_count for _, certificate in renewing.harness.state.certificates.items()} == {1}
         assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 0
         nursery.cancel_scope.cancel()
 
@@ -294,15 +294,15 @@ async def test_exhausted_budget_defers_renewals_and_names_the_limit(
 async def test_slow_ca_blocks_no_other_and_most_urgent_renewal_goes_first(autojump_clock: trio.abc.Clock) -> None:
     order: list[str] = []
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        world, renewing.ca.max_concurrent_orders = renewing.world, 1
+        harness, renewing.ca.max_concurrent_orders = renewing.harness, 1
         for number, days in enumerate((90, 89, 88)):
             renewing.ca.lifetime = timedelta(days=days)
-            await world.certificates.request(ALICE, certificate_params(domain=f"{days}.example", renewal_days="30"))
+            await harness.certificates.request(ALICE, certificate_params(domain=f"{days}.example", renewal_days="30"))
             if not number:
                 bare = certificate_params(
                     issuer="bare", http_challenge="kvring", renewal_days="30", domain="other.example"
                 )
-                await world.certificates.request(ALICE, bare)
+                await harness.certificates.request(ALICE, bare)
 
         async def before(step: str) -> None:
             if step == "order":
@@ -335,7 +335,7 @@ async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_
         nursery.start_soon(renewing.run)
         await trio.sleep(1)
         began = trio.current_time()
-        first = await renewing.world.certificates.request(ALICE, certificate_params())
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
         window = RenewalInfo(
             start=NOW + timedelta(days=40),
             end=NOW + timedelta(days=42),
@@ -354,7 +354,7 @@ async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_
         assert current_certificate(renewing).renewal_count == 1
         assert current_certificate(renewing).issued_at / 1000 < (NOW + timedelta(days=42)).timestamp()
         # That window belonged to the previous certificate.
-        assert renewing.world.state.get_renewal_state(current_certificate(renewing)).ari is None
+        assert renewing.harness.state.get_renewal_state(current_certificate(renewing)).ari is None
         nursery.cancel_scope.cancel()
 
 
@@ -370,17 +370,17 @@ async def test_ari_id_is_read_from_storage_once_even_while_the_ca_is_down(
             raise IssuerUnavailable("down", 1)
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing:
-        stored = (await renewing.world.certificates.request(ALICE, certificate_params())).certificate
+        stored = (await renewing.harness.certificates.request(ALICE, certificate_params())).certificate
         renewing.ca.windows[stored.serial] = RenewalInfo(
             start=NOW + timedelta(days=40), end=NOW + timedelta(days=42), ask_again=6 * HOUR
         )
-        get = renewing.world.storage.get
+        get = renewing.harness.storage.get
 
         async def counted(key: str, version: int | None = None) -> VersionedValue:
             read.append(key)
             return await get(key, version)
 
-        monkeypatch.setattr(renewing.world.storage, "get", counted)
+        monkeypatch.setattr(renewing.harness.storage, "get", counted)
         for _ in range(2):  # the second is that of another leader
             async with run_in_background(renewing.run):
                 await trio.sleep(3 * DAY)
@@ -392,7 +392,7 @@ async def test_window_in_the_past_renews_immediately_but_not_repeatedly(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing(ari=True) as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, certificate_params())
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         past = RenewalInfo(start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=HOUR)
         await trio.sleep(5 * DAY)
@@ -417,12 +417,12 @@ async def test_ari_polling_backs_off_for_an_unresponsive_ca(autojump_clock: trio
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         for number in range(5):
-            await renewing.world.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
+            await renewing.harness.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
         nursery.start_soon(renewing.run)
         await trio.sleep(DAY)
         assert steps.count("facts") <= 5 + 4  # none has RFC 9773, which may change
         assert "renewal info" not in steps
-        assert len(renewing.world.state.renewals) == 0
+        assert len(renewing.harness.state.renewals) == 0
         renewing.ca.said = replace(renewing.ca.said, renewal_info=True)
         await trio.sleep(2 * DAY)
         assert 5 * 8 < steps.count("renewal info") < 5 * 24  # 1 min, 2 min, … and then each 6 hours
@@ -434,15 +434,15 @@ async def test_manual_renewal_starts_immediately_and_forced_renewal_waits_for_bu
 ) -> None:
     frozen = CommonConfig(renewal_freezes=("nov-jan",))
     async with open_renewing(common=frozen) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
-        renewed = await renewing.world.certificates.renew(ID, "asked for by alice")
+        renewed = await renewing.harness.certificates.renew(ID, "asked for by alice")
         assert renewed.certificate.renewal_count == 1
         leaf = renewed.certificate.fingerprint
-        renewing.world.state.publish_renewal_state(ID.key, RenewalState(leaf=leaf, forced="operation 7"))
+        renewing.harness.state.publish_renewal_state(ID.key, RenewalState(leaf=leaf, forced="operation 7"))
         await trio.sleep(1)
         assert current_certificate(renewing).renewal_count == 2
-        assert renewing.world.state.renewals.get(ID.key) is None
+        assert renewing.harness.state.renewals.get(ID.key) is None
         nursery.cancel_scope.cancel()
 
 
@@ -456,17 +456,17 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
 
     frozen = CommonConfig(renewal_freezes=("jan",))
     async with open_renewing(common=frozen, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params(domain="late.example", renewal_days="30"))
+        await renewing.harness.certificates.request(ALICE, certificate_params(domain="late.example", renewal_days="30"))
         renewing.ca.lifetime = timedelta(days=64)
-        await renewing.world.certificates.request(
+        await renewing.harness.certificates.request(
             ALICE, certificate_params(domain="early.example", renewal_days="5-20")
         )
         renewing.ca.lifetime = timedelta(days=10)
-        await renewing.world.certificates.request(ALICE, certificate_params(domain="often.example"))
+        await renewing.harness.certificates.request(ALICE, certificate_params(domain="often.example"))
         nursery.start_soon(renewing.run)
         for _ in range(80):
             await trio.sleep(DAY)
-            for key, certificate in renewing.world.state.certificates.items():
+            for key, certificate in renewing.harness.state.certificates.items():
                 assert parse_go_time(certificate.expires) > renewing.ca.now() + timedelta(hours=6), key
         assert months["late.example"][:2] == [11, 2]  # put off
         assert months["early.example"][:2] == [11, 12]  # it could not wait so long
@@ -478,8 +478,8 @@ async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_return
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, certificate_params())
-        settings = renewing.world.base.context.settings
+        await renewing.harness.certificates.request(ALICE, certificate_params())
+        settings = renewing.harness.base.context.settings
         both = settings.config
         settings.apply_config(attrs.evolve(both, issuers={}))
         nursery.start_soon(renewing.run)
@@ -500,9 +500,9 @@ async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_on
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         dates = {"good": "2027-01-20 10:00:00 +0000 UTC", "bad": "2026-12-01 10:00:00.123 +0000 UTC m=+1.5 x"}
         for name, date in dates.items():
-            stored = await renewing.world.certificates.request(ALICE, certificate_params(domain=f"{name}.example"))
+            stored = await renewing.harness.certificates.request(ALICE, certificate_params(domain=f"{name}.example"))
             old = replace(stored.certificate, issued_at=0, renewal_date=date)
-            renewing.world.state.publish_certificate(old)
+            renewing.harness.state.publish_certificate(old)
         nursery.start_soon(renewing.run)
         good, bad = (CertificateId("alice", "test", f"{name}.example") for name in dates)
         assert renewing.plans.plan_renewal(current_certificate(renewing, good), NOW).due == parse_go_time(dates["good"])  # type: ignore[union-attr]
@@ -531,14 +531,14 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
     ca = MemoryCa(before)
     with trio.CancelScope() as scope:
         async with open_renewing(storage=storage, ca=ca) as renewing, trio.open_nursery() as nursery:
-            first = await renewing.world.certificates.request(ALICE, certificate_params())
+            first = await renewing.harness.certificates.request(ALICE, certificate_params())
             dying = True
             nursery.start_soon(renewing.run)
             await trio.sleep(80 * DAY)
     assert len(ca.placed) == 2
     dying = False
     async with (
-        open_renewing(storage=storage, ca=ca, clock=renewing.world.base.clock) as renewing,
+        open_renewing(storage=storage, ca=ca, clock=renewing.harness.base.clock) as renewing,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(renewing.run)
@@ -559,7 +559,7 @@ async def test_next_leader_keeps_failures_and_renewal_windows(
         steps.append(step)
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         steps.clear()
         renewal_state = RenewalState(
             leaf=stored.certificate.fingerprint,
@@ -568,7 +568,7 @@ async def test_next_leader_keeps_failures_and_renewal_windows(
             failures=2,
             retry_at=NOW + timedelta(days=55),
         )
-        renewing.world.state.publish_renewal_state(ID.key, renewal_state)
+        renewing.harness.state.publish_renewal_state(ID.key, renewal_state)
         nursery.start_soon(renewing.run)
         await trio.sleep(4 * HOUR)
         assert steps == []
@@ -582,7 +582,7 @@ async def test_next_leader_keeps_failures_and_renewal_windows(
 
 def stand_in(renewing: Renewing) -> None:
     """Configure `bare` as the fallback of `test`."""
-    settings = renewing.world.base.context.settings
+    settings = renewing.harness.base.context.settings
     issuers = {**settings.issuers, "test": attrs.evolve(settings.issuers["test"], fallback=("bare",))}
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
@@ -590,7 +590,7 @@ def stand_in(renewing: Renewing) -> None:
 async def test_urgent_renewal_is_tried_without_budget_if_a_fallback_exists(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         renewing.room.full = (HOUR, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(80 * DAY)
@@ -604,12 +604,12 @@ async def test_long_wait_for_budget_ends_when_the_renewal_becomes_urgent(autojum
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         renewing.room.full = (7 * DAY, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(143 * HOUR)
         assert current_certificate(renewing) == stored.certificate
-        assert renewing.world.state.get_renewal_state(stored.certificate).waits_for == "a limit"
+        assert renewing.harness.state.get_renewal_state(stored.certificate).waits_for == "a limit"
         await trio.sleep(2 * HOUR)
         assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
@@ -619,13 +619,13 @@ async def test_each_renewal_stops_waiting_for_budget_at_its_own_urgency(autojump
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         renewing.room.full = (3 * DAY, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(20 * HOUR)
-        await renewing.world.certificates.request(ALICE, certificate_params(domain="later.example"))
+        await renewing.harness.certificates.request(ALICE, certificate_params(domain="later.example"))
         await trio.sleep(125 * HOUR)
-        assert [certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()] == [1, 0]
+        assert [certificate.renewal_count for _, certificate in renewing.harness.state.certificates.items()] == [1, 0]
         nursery.cancel_scope.cancel()
 
 
@@ -642,7 +642,7 @@ async def test_urgent_renewal_that_did_not_run_is_retried_soon(autojump_clock: t
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep(159 * HOUR)
         assert len(tries) == 4
@@ -654,13 +654,13 @@ async def test_unorderable_record_fails_without_affecting_others(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        stored = await renewing.world.certificates.request(ALICE, certificate_params())
+        stored = await renewing.harness.certificates.request(ALICE, certificate_params())
         odd = replace(stored.certificate, domain="not a name")
-        renewing.world.state.publish_certificate(odd)
+        renewing.harness.state.publish_certificate(odd)
         nursery.start_soon(renewing.run)
         await trio.sleep(72 * DAY)
         assert current_certificate(renewing).renewal_count == 1
-        assert renewing.world.state.get_renewal_state(odd).cause == "configuration"
+        assert renewing.harness.state.get_renewal_state(odd).cause == "configuration"
         assert renewing.failed_rounds == 0
         nursery.cancel_scope.cancel()
 
@@ -669,7 +669,7 @@ async def test_certificate_just_renewed_by_an_earlier_leader_is_not_ordered_agai
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing:
-        certificates = renewing.world.certificates
+        certificates = renewing.harness.certificates
         planned = (await certificates.request(ALICE, certificate_params())).certificate
         await certificates.renew(planned.id, "resumed from an earlier process")
         await renewing.renewals._renew_and_release_slot("test", planned, "planned before that")
@@ -687,8 +687,8 @@ async def test_repeated_replacement_of_unusable_versions_backs_off(
     autojump_clock: trio.abc.Clock, flaw: dict[str, object]
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        state = renewing.world.state
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        state = renewing.harness.state
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
 
         async def measure_minutes_until_replaced() -> int:
@@ -711,10 +711,10 @@ async def test_ca_is_asked_again_before_a_pause_outlasts_the_certificate(
     autojump_clock: trio.abc.Clock, retry_after: float | None
 ) -> None:
     async with open_renewing(limits="none") as renewing, trio.open_nursery() as nursery:
-        world = renewing.world
-        first = (await world.certificates.request(ALICE, certificate_params())).certificate
+        harness = renewing.harness
+        first = (await harness.certificates.request(ALICE, certificate_params())).certificate
         await trio.sleep((parse_go_time(first.expires) - NOW).total_seconds() - 600)
-        world.budgets.record_failure("test", first.identifiers, IssuerRateLimited("busy", retry_after=retry_after))
+        harness.budgets.record_failure("test", first.identifiers, IssuerRateLimited("busy", retry_after=retry_after))
         nursery.start_soon(renewing.run)
         await trio.sleep(290)
         assert current_certificate(renewing).renewal_count == (0 if retry_after else 1)

@@ -25,7 +25,7 @@ YEAR = timedelta(days=365)
 @asynccontextmanager
 async def wrong_for_a_minute(renewing: Renewing, ahead: timedelta) -> AsyncIterator[None]:
     """Set the clock wrong for a minute, and wake the scheduler as the clock monitor does after a jump."""
-    clock = renewing.world.services.clock
+    clock = renewing.harness.services.clock
     clock.ahead = ahead
     renewing.renewals.wakeup.notify()
     await trio.sleep(60)
@@ -38,8 +38,8 @@ async def wrong_for_a_minute(renewing: Renewing, ahead: timedelta) -> AsyncItera
 @asynccontextmanager
 async def running(**options: Any) -> AsyncIterator[Renewing]:
     async with open_renewing(**options) as renewing, trio.open_nursery() as nursery:
-        renewing.ca.now = renewing.world.services.clock.certainly_passed_time  # it has a clock of its own
-        await renewing.world.certificates.request(ALICE, certificate_params())
+        renewing.ca.now = renewing.harness.services.clock.certainly_passed_time  # it has a clock of its own
+        await renewing.harness.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep(HOUR)
         yield renewing
@@ -51,7 +51,7 @@ async def test_failure_during_clock_error_is_cleared_and_renewal_runs_when_due(
     ahead: timedelta, autojump_clock: trio.abc.Clock
 ) -> None:
     def is_clock_wrong() -> bool:
-        return there and bool(there[0].world.services.clock.ahead)
+        return there and bool(there[0].harness.services.clock.ahead)
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -65,11 +65,11 @@ async def test_failure_during_clock_error_is_cleared_and_renewal_runs_when_due(
         there.append(renewing)
         due = renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now())
         async with wrong_for_a_minute(renewing, ahead):
-            assert bool(renewing.world.state.get_renewal_state(current_certificate(renewing)).failures) is (
+            assert bool(renewing.harness.state.get_renewal_state(current_certificate(renewing)).failures) is (
                 ahead > timedelta()
             )
         assert renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now()) == due
-        assert not renewing.world.state.get_renewal_state(current_certificate(renewing)).failures
+        assert not renewing.harness.state.get_renewal_state(current_certificate(renewing)).failures
         await trio.sleep(75 * DAY)
         assert current_certificate(renewing).renewal_count == 1
 
@@ -79,15 +79,15 @@ async def test_future_failure_recorded_by_another_leader_is_cleared(
 ) -> None:
     async with running() as renewing:
         certificate = current_certificate(renewing)
-        renewal_state = renewing.world.state.get_renewal_state(certificate)
+        renewal_state = renewing.harness.state.get_renewal_state(certificate)
         for noted_at in (renewing.ca.now() + YEAR, None):  # older nodes don't report the time
             later = renewing.ca.now() + YEAR + timedelta(hours=1)
             failed = type(renewal_state)(
                 leaf=certificate.fingerprint, failures=3, error="x", retry_at=later, noted_at=noted_at
             )
-            renewing.world.state.publish_renewal_state(ID.key, failed)
+            renewing.harness.state.publish_renewal_state(ID.key, failed)
             await trio.sleep(1)
-            assert not renewing.world.state.get_renewal_state(certificate).failures
+            assert not renewing.harness.state.get_renewal_state(certificate).failures
 
 
 async def test_budget_wait_during_clock_error_does_not_last_a_year(autojump_clock: trio.abc.Clock) -> None:
@@ -150,8 +150,8 @@ async def test_certificate_issued_during_clock_error_is_renewed_before_expiry(au
 
 async def test_due_certificates_are_renewed_immediately_after_a_long_suspend(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
-        renewing.ca.now = renewing.world.services.clock.now
-        renewing.world.services.clock.ahead = timedelta(days=75)  # Trio's clock stood still
+        renewing.ca.now = renewing.harness.services.clock.now
+        renewing.harness.services.clock.ahead = timedelta(days=75)  # Trio's clock stood still
         renewing.renewals.wakeup.notify()
         await trio.sleep(1)
         assert current_certificate(renewing).renewal_count == 1
@@ -159,7 +159,7 @@ async def test_due_certificates_are_renewed_immediately_after_a_long_suspend(aut
 
 async def test_ca_pause_recorded_during_clock_error_ends_after_correction(autojump_clock: trio.abc.Clock) -> None:
     def is_clock_wrong() -> bool:
-        return there and bool(there[0].world.services.clock.ahead)
+        return there and bool(there[0].harness.services.clock.ahead)
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -171,12 +171,12 @@ async def test_ca_pause_recorded_during_clock_error_ends_after_correction(autoju
         there.append(renewing)
         async with wrong_for_a_minute(renewing, timedelta(days=75)):
             assert (
-                renewing.world.budgets.forecast_delay(
+                renewing.harness.budgets.forecast_delay(
                     "test", PlannedOrder(identifiers=current_certificate(renewing).identifiers)
                 )[0]
                 > 1800
             )
-        assert renewing.world.budgets.forecast_delay(
+        assert renewing.harness.budgets.forecast_delay(
             "test", PlannedOrder(identifiers=current_certificate(renewing).identifiers)
         ) == (
             0.0,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
-from tests.unit.services.harness import ALICE, World, certificate_params
+from tests.unit.services.harness import ALICE, Harness, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"
@@ -14,18 +14,18 @@ SAME = {"san": "www.example.com", "labels": "env=prod"}
 UNREVOKED_PATH = "certificates/.acme-manager/unrevoked"
 
 
-async def list_valid_versions(world: World) -> list[int]:
-    return [version.version for version in await world.certificates.list_versions(EXAMPLE) if version.valid]
+async def list_valid_versions(harness: Harness) -> list[int]:
+    return [version.version for version in await harness.certificates.list_versions(EXAMPLE) if version.valid]
 
 
-def unrevoked(world: World) -> UnrevokedCertificates:
-    return world.issuing.open_orders.revocations.unrevoked
+def unrevoked(harness: Harness) -> UnrevokedCertificates:
+    return harness.issuing.open_orders.revocations.unrevoked
 
 
-async def create_sample_certificates(world: World) -> Sequence[StoredCertificate]:
+async def create_sample_certificates(harness: Harness) -> Sequence[StoredCertificate]:
     """Three certificates in four versions."""
-    first = await world.certificates.request(ALICE, certificate_params())
-    second = await world.certificates.renew(EXAMPLE, "a test")
-    third = await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
-    await world.certificates.update(ALICE, certificate_params(**SAME))
+    first = await harness.certificates.request(ALICE, certificate_params())
+    second = await harness.certificates.renew(EXAMPLE, "a test")
+    third = await harness.certificates.update(ALICE, certificate_params(san="www.example.com"))
+    await harness.certificates.update(ALICE, certificate_params(**SAME))
     return first, second, third

@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest, IssuanceFailed
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.services.revocation.boulder import Boulder, key_of, serial_of
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
@@ -35,9 +35,9 @@ def csr_with_key(private_key):
 class Sequence:
     """Random actions of two owners, who share keys. The observer knows only what the owners have asked for."""
 
-    def __init__(self, world, seed):
-        self.world = world
-        self.ca = world.ca
+    def __init__(self, harness, seed):
+        self.harness = harness
+        self.ca = harness.ca
         self.random = random.Random(seed)
         self.current = {}  # by name
         self.serials = {}  # of all versions, by name
@@ -60,7 +60,7 @@ class Sequence:
         if usable and self.random.random() < 0.4:
             settings = {"csr": csr_with_key(self.random.choice(usable).private_key)}
         params = certificate_params(name=f"c{len(self.serials)}", **settings)
-        self.remember(await self.world.certificates.request(self.random.choice([ALICE, BOB]), params))
+        self.remember(await self.harness.certificates.request(self.random.choice([ALICE, BOB]), params))
 
     async def act(self):
         action = self.random.choice(["request", "renew", "renew", "rekey", "earlier", "serial", "delete", "revoke"])
@@ -69,12 +69,12 @@ class Sequence:
         name, stored = self.random.choice(list(self.current.items()))
         id = stored.certificate.id
         reason = self.random.choice([None, RevocationReason.superseded, COMPROMISE])
-        removal = self.world.removal
+        removal = self.harness.removal
         if action == "renew" and key_of(stored.cert) not in self.ca.blocked_keys:
-            self.remember(await self.world.certificates.renew(id, "a test"))
+            self.remember(await self.harness.certificates.renew(id, "a test"))
         elif action == "rekey" and stored.certificate.csr:
             params = certificate_params(name=name, csr=csr_for("example.com"))
-            self.remember(await self.world.certificates.update(ALICE if id.owner == "alice" else BOB, params))
+            self.remember(await self.harness.certificates.update(ALICE if id.owner == "alice" else BOB, params))
         elif action == "earlier":
             await removal.revoke_replaced_versions(id)
         elif action == "serial":
@@ -93,7 +93,7 @@ class Sequence:
         name = stored.certificate.name
         if reason is COMPROMISE:
             self.compromised_keys |= {self.ca.keys[serial] for serial in self.serials[name]}
-        await self.world.removal.delete(stored.certificate.id, revoke=True, reason=reason)
+        await self.harness.removal.delete(stored.certificate.id, revoke=True, reason=reason)
         del self.current[name]
         if reason is COMPROMISE and stored.private_key:
             assert key_of(stored.cert) in self.ca.blocked_keys
@@ -105,11 +105,11 @@ class Sequence:
 
 @pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 100))])
 async def test_only_a_reported_compromise_revokes_other_certificates_or_blocks_a_kept_key(seed):
-    async with open_world(ca=Boulder()) as world:
-        sequence = Sequence(world, seed)
+    async with open_harness(ca=Boulder()) as harness:
+        sequence = Sequence(harness, seed)
         for step in range(40):
             if step % 8 == 7:
-                world.ca.lose_account()
+                harness.ca.lose_account()
             with suppress(IssuanceFailed, InvalidRequest):
                 await sequence.act()
             sequence.check()
@@ -117,48 +117,48 @@ async def test_only_a_reported_compromise_revokes_other_certificates_or_blocks_a
 
 @pytest.mark.parametrize("other", ["current", "earlier", "deleted", "revoked"])
 async def test_key_signs_for_a_lost_account_only_if_no_version_of_any_owner_needs_the_key(other):
-    async with open_world(ca=Boulder()) as world:
-        unshared = await world.certificates.request(ALICE, certificate_params(name="unshared"))
-        stored = await world.certificates.request(ALICE, certificate_params())
-        world.ca.lose_account()
-        await world.removal.delete(unshared.certificate.id, revoke=True)  # the search must notice later changes
-        shared = await world.certificates.request(BOB, certificate_params(csr=csr_with_key(stored.private_key)))
+    async with open_harness(ca=Boulder()) as harness:
+        unshared = await harness.certificates.request(ALICE, certificate_params(name="unshared"))
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        harness.ca.lose_account()
+        await harness.removal.delete(unshared.certificate.id, revoke=True)  # the search must notice later changes
+        shared = await harness.certificates.request(BOB, certificate_params(csr=csr_with_key(stored.private_key)))
         if other == "earlier":
-            await world.certificates.update(BOB, certificate_params(csr=csr_for("example.com")))
+            await harness.certificates.update(BOB, certificate_params(csr=csr_for("example.com")))
         elif other != "current":
-            await world.removal.delete(shared.certificate.id, revoke=other == "revoked")
+            await harness.removal.delete(shared.certificate.id, revoke=other == "revoked")
         if other == "revoked":
-            await world.removal.delete(EXAMPLE, revoke=True)
+            await harness.removal.delete(EXAMPLE, revoke=True)
         else:
             with pytest.raises(IssuanceFailed, match="another valid certificate has the same key"):
-                await world.removal.delete(EXAMPLE, revoke=True)
-        assert world.ca.has_revoked(unshared.cert)
-        assert world.ca.has_revoked(stored.cert) == (other == "revoked")
-        assert not world.ca.revoked_with_key
+                await harness.removal.delete(EXAMPLE, revoke=True)
+        assert harness.ca.has_revoked(unshared.cert)
+        assert harness.ca.has_revoked(stored.cert) == (other == "revoked")
+        assert not harness.ca.revoked_with_key
 
 
 @pytest.mark.parametrize("by_serial", [False, True])
 async def test_compromise_of_an_earlier_version_spares_the_current_version_and_is_announced(by_serial):
-    async with open_world(ca=Boulder()) as world:
-        first = await world.certificates.request(ALICE, certificate_params(reuse_key=True))
-        current = await world.certificates.renew(EXAMPLE, "a test")
+    async with open_harness(ca=Boulder()) as harness:
+        first = await harness.certificates.request(ALICE, certificate_params(reuse_key=True))
+        current = await harness.certificates.renew(EXAMPLE, "a test")
         with structlog.testing.capture_logs() as logs:
             if by_serial:
-                await world.removal.revoke_other_serials(EXAMPLE, {serial_of(first.cert)}, COMPROMISE)
+                await harness.removal.revoke_other_serials(EXAMPLE, {serial_of(first.cert)}, COMPROMISE)
             else:
-                await world.certificates.update(ALICE, certificate_params(revoke=True, reason="keyCompromise"))
-        assert world.ca.revoked_serials == {serial_of(first.cert)}
+                await harness.certificates.update(ALICE, certificate_params(revoke=True, reason="keyCompromise"))
+        assert harness.ca.revoked_serials == {serial_of(first.cert)}
         assert any(log["log_level"] == "error" and "replace-key" in log["event"] for log in logs)
 
         params = certificate_params(san="www.example.com", revoke=True, reason="keyCompromise")
-        replacement = await world.certificates.update(ALICE, params)
-        assert world.ca.blocked_keys == {key_of(current.cert)}
-        assert serial_of(replacement.cert) not in world.ca.revoked_serials
+        replacement = await harness.certificates.update(ALICE, params)
+        assert harness.ca.blocked_keys == {key_of(current.cert)}
+        assert serial_of(replacement.cert) not in harness.ca.revoked_serials
 
 
 async def test_account_signs_a_compromise_if_the_ca_refuses_the_key():
-    async with open_world(ca=Boulder()) as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
-        world.ca.accepts_keys = False
-        await world.removal.delete(EXAMPLE, revoke=True, reason=COMPROMISE)
-        assert world.ca.revoked == [(stored.cert, COMPROMISE)]
+    async with open_harness(ca=Boulder()) as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
+        harness.ca.accepts_keys = False
+        await harness.removal.delete(EXAMPLE, revoke=True, reason=COMPROMISE)
+        assert harness.ca.revoked == [(stored.cert, COMPROMISE)]

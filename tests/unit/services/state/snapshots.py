@@ -11,7 +11,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.harness import ALICE, FixedClock, Harness, certificate_params, open_harness
 
 IDENTITY, FOLDER = "certificates/.acme-manager/identity", "certificates/.acme-manager/picture"
 
@@ -59,22 +59,22 @@ async def identify(storage: MemoryStorage, format: int = formats.NEWEST, id: str
 
 
 @asynccontextmanager
-async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> AsyncIterator[World]:
+async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> AsyncIterator[Harness]:
     """A term of a node that has nothing but storage."""
-    async with open_world(storage, load=False, **options) as world:
-        with world.reconciler.snapshot.track_changes(term):
-            await world.reconciler.take_over_as_leader()
-            world.state.announce_load_complete(world.cluster.get_latest_stamp())
-            yield world
+    async with open_harness(storage, load=False, **options) as harness:
+        with harness.reconciler.snapshot.track_changes(term):
+            await harness.reconciler.take_over_as_leader()
+            harness.state.announce_load_complete(harness.cluster.get_latest_stamp())
+            yield harness
 
 
 async def storage_with_snapshot(names: int = 20) -> Dying:
     """Return storage with certificates `n0` and so on, and their index snapshot."""
     storage = Dying()
     await identify(storage)
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         for number in range(names):
-            await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
-        await world.reconciler.snapshot.update_if_worthwhile()
+            await harness.certificates.request(ALICE, certificate_params(name=f"n{number}"))
+        await harness.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
     return storage

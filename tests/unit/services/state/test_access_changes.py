@@ -17,7 +17,7 @@ from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import FixedClock, World, open_world, token_params
+from tests.unit.services.harness import FixedClock, Harness, open_harness, token_params
 
 LOG_PATH = keys.ACCESS_CHANGES.build_path("certificates")
 
@@ -63,29 +63,31 @@ class Deposed(SingleNode):
             raise NotLeader("another node took over")
 
 
-def copy_shared_map(world: World) -> dict[str, bytes]:
-    return dict(world.cluster.items(""))
+def copy_shared_map(harness: Harness) -> dict[str, bytes]:
+    return dict(harness.cluster.items(""))
 
 
 @asynccontextmanager
-async def next_leader(storage, shared_map: dict[str, bytes], cluster: SingleNode | None = None) -> AsyncIterator[World]:
+async def next_leader(
+    storage, shared_map: dict[str, bytes], cluster: SingleNode | None = None
+) -> AsyncIterator[Harness]:
     """Run a new leader with a copy of the shared map, up to the moment at which it accepts writes."""
     cluster = cluster or SingleNode("next")
     cluster.put_all(shared_map)
     cluster.term = 2
-    async with open_world(storage, cluster=cluster, load=False) as world:
-        world.state.loaded.set()
-        world.reconciler._lock.acquire_nowait()  # stops the full comparison with storage
+    async with open_harness(storage, cluster=cluster, load=False) as harness:
+        harness.state.loaded.set()
+        harness.reconciler._lock.acquire_nowait()  # stops the full comparison with storage
         storage.read_tokens.clear()
-        async with run_in_background(world.reconciler.take_over_as_leader):
+        async with run_in_background(harness.reconciler.take_over_as_leader):
             await trio.testing.wait_all_tasks_blocked()
-            assert world.services.access.freshness.is_ready_leader()
-            yield world
+            assert harness.services.access.freshness.is_ready_leader()
+            yield harness
 
 
-async def create_old_tokens(world: World, count: int):
+async def create_old_tokens(harness: Harness, count: int):
     """Create tokens, and let the log forget them."""
-    created = [await world.tokens.create_token(token_params(scope=("read", "delete"))) for _ in range(count)]
+    created = [await harness.tokens.create_token(token_params(scope=("read", "delete"))) for _ in range(count)]
     await trio.sleep(60)
     return created
 
@@ -95,7 +97,7 @@ async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_c
     storage = ObservedStorage()
     storage.denies_log = log == "denied"
     cluster_type = Format18 if log == "not in the format yet" else SingleNode
-    async with open_world(storage, cluster=cluster_type()) as former:
+    async with open_harness(storage, cluster=cluster_type()) as former:
         (revoked, revoked_bearer), (narrowed, narrowed_bearer), (moved, _), *_ = await create_old_tokens(former, 30)
         await former.services.access.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
         shared_map = copy_shared_map(former)
@@ -121,7 +123,7 @@ async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_c
 
 async def test_new_leader_reads_all_tokens_if_it_has_missed_a_change_that_has_left_the_log(autojump_clock):
     storage = ObservedStorage()
-    async with open_world(storage) as former:
+    async with open_harness(storage) as former:
         (revoked, bearer), *_ = await create_old_tokens(former, 3)
         shared_map = copy_shared_map(former)
         await former.tokens.revoke_token(revoked.id)
@@ -134,7 +136,7 @@ async def test_new_leader_reads_all_tokens_if_it_has_missed_a_change_that_has_le
 
 async def test_new_leader_publishes_the_absence_of_a_token_that_it_has_never_seen(autojump_clock):
     storage = ObservedStorage()
-    async with open_world(storage) as former:
+    async with open_harness(storage) as former:
         shared_map = copy_shared_map(former)
         token, _ = await former.tokens.create_token(token_params())  # a third node may have received only this change
         await former.tokens.revoke_token(token.id)
@@ -148,7 +150,7 @@ async def test_new_leader_publishes_the_absence_of_a_token_that_it_has_never_see
 @pytest.mark.parametrize("change", ["widen token", "rotate token", "widen team", "delete team"])
 async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
     storage = ObservedStorage()
-    async with open_world(storage, cluster=Deposed()) as former:
+    async with open_harness(storage, cluster=Deposed()) as former:
         token, bearer = await former.tokens.create_token(token_params())
         teams = former.services.access.teams
         await teams.save_team("shop", Team(names=("*.a.test",)))
@@ -174,32 +176,32 @@ async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
                 storage.release.set()
         with pytest.raises(NotLeader):
             await changes[change]()
-    async with open_world(storage) as restarted:
+    async with open_harness(storage) as restarted:
         assert restarted.tokens.authenticate(bearer).scope == ("read",)
         assert restarted.state.get_team("shop").names == ("*.a.test",)
 
 
 async def test_partial_updates_merge_with_storage_instead_of_the_shared_map():
-    async with open_world() as world:
-        token, bearer = await world.tokens.create_token(token_params(scope=("read", "delete")))
-        await world.services.access.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
-        outdated = copy_shared_map(world)
-        await world.tokens.replace_token(token_params(id=token.id, scope=("read",), keep_secret=True))
-        await world.services.access.teams.save_team("shop", Team(names=("*.a.test",)))
-        world.cluster.put_all(outdated)
+    async with open_harness() as harness:
+        token, bearer = await harness.tokens.create_token(token_params(scope=("read", "delete")))
+        await harness.services.access.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
+        outdated = copy_shared_map(harness)
+        await harness.tokens.replace_token(token_params(id=token.id, scope=("read",), keep_secret=True))
+        await harness.services.access.teams.save_team("shop", Team(names=("*.a.test",)))
+        harness.cluster.put_all(outdated)
 
         renamed = token_params(id=token.id, purpose="renamed", keep_secret=True)
-        await world.tokens.replace_token(renamed, sent_fields={"id", "purpose", "keep_secret"})
-        await world.services.access.teams.update_team("shop", lambda team: attrs.evolve(team, most_certificates=50))
-        assert world.tokens.authenticate(bearer).scope == ("read",)
-        assert world.state.get_team("shop") == Team(names=("*.a.test",), most_certificates=50)
+        await harness.tokens.replace_token(renamed, sent_fields={"id", "purpose", "keep_secret"})
+        await harness.services.access.teams.update_team("shop", lambda team: attrs.evolve(team, most_certificates=50))
+        assert harness.tokens.authenticate(bearer).scope == ("read",)
+        assert harness.state.get_team("shop") == Team(names=("*.a.test",), most_certificates=50)
 
 
 async def test_team_that_the_first_leader_has_preloaded_is_published():
     team = Team(names=("*.a.test",))
-    async with open_world() as former:
+    async with open_harness() as former:
         await former.services.access.teams.save_team("shop", team)
-    async with open_world(former.storage, load=False) as restarted:
+    async with open_harness(former.storage, load=False) as restarted:
         restarted.state.teams.put("shop", team)  # as a node does that starts without a leader
         await restarted.reconciler.take_over_as_leader()
         assert (restarted.state.get_team("shop"), restarted.state.teams.is_shared("shop")) == (team, True)

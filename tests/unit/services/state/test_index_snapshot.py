@@ -23,7 +23,7 @@ from acme_manager.services.state import index_snapshot as module
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import ALICE, FixedClock, World, certificate_params, open_world, token_params
+from tests.unit.services.harness import ALICE, FixedClock, Harness, certificate_params, open_harness, token_params
 from tests.unit.services.leader.preloader import preload
 from tests.unit.services.state.snapshots import FOLDER, IDENTITY, Dying, identify, leading, storage_with_snapshot
 
@@ -35,8 +35,8 @@ def _worth_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MIN_CHANGES_WHEN_IDLE", 1)
 
 
-def labels_by_key(world: World) -> dict[str, str]:
-    return {key: certificate.labels for key, certificate in world.state.certificates.items()}
+def labels_by_key(harness: Harness) -> dict[str, str]:
+    return {key: certificate.labels for key, certificate in harness.state.certificates.items()}
 
 
 def secrets_read(storage: Dying) -> set[str]:
@@ -44,30 +44,30 @@ def secrets_read(storage: Dying) -> set[str]:
     return {key for key in storage.read if key.startswith("certificates/alice/")}
 
 
-async def relabel(world: World, name: str, labels: str) -> None:
-    await world.certificates.update(ALICE, certificate_params(name=name, labels=labels))
+async def relabel(harness: Harness, name: str, labels: str) -> None:
+    await harness.certificates.update(ALICE, certificate_params(name=name, labels=labels))
 
 
-async def remove(world: World, name: str) -> None:
-    await world.removal.delete(CertificateId("alice", name=name), revoke=False)
+async def remove(harness: Harness, name: str) -> None:
+    await harness.removal.delete(CertificateId("alice", name=name), revoke=False)
 
 
 async def test_first_node_loads_the_snapshot_and_later_changes() -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        assert (len(labels_by_key(world)), secrets_read(storage)) == (20, set())
-        await world.certificates.request(ALICE, certificate_params(name="new"))
-        await relabel(world, "n1", "a=b")
-        await remove(world, "n3")
+    async with leading(storage) as harness:
+        assert (len(labels_by_key(harness)), secrets_read(storage)) == (20, set())
+        await harness.certificates.request(ALICE, certificate_params(name="new"))
+        await relabel(harness, "n1", "a=b")
+        await remove(harness, "n3")
     storage.read.clear()
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         assert secrets_read(storage) == {f"certificates/alice/{name}" for name in ("new", "n1", "n3")}
-        assert labels_by_key(world) == {
+        assert labels_by_key(harness) == {
             **{f"alice/n{number}": "" for number in range(20) if number != 3},
             "alice/new": "",
             "alice/n1": "a=b",
         }
-        assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
+        assert (await harness.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -83,22 +83,22 @@ async def test_first_node_matches_storage_after_a_leader_crash_at_any_write(
         storage = copy.deepcopy(before)
         storage.late = late
         acknowledged: dict[str, str | None] = {}
-        async with leading(storage) as world:
+        async with leading(storage) as harness:
             storage.left = writes
             with trio.move_on_after(60), suppress(StorageUnavailable):
                 for turn in range(2):  # the second snapshot replaces the first
-                    await relabel(world, f"n{turn}", "x=y")
+                    await relabel(harness, f"n{turn}", "x=y")
                     acknowledged[f"alice/n{turn}"] = "x=y"
-                    await remove(world, f"n{turn + 10}")
+                    await remove(harness, f"n{turn + 10}")
                     acknowledged[f"alice/n{turn + 10}"] = None
-                    await world.certificates.request(ALICE, certificate_params(name=f"m{turn}"))
+                    await harness.certificates.request(ALICE, certificate_params(name=f"m{turn}"))
                     acknowledged[f"alice/m{turn}"] = ""
-                    await world.reconciler.snapshot.update_if_worthwhile()
+                    await harness.reconciler.snapshot.update_if_worthwhile()
         finished, storage.left = storage.left >= 0, 10**9
-        async with leading(storage) as world:
-            there = labels_by_key(world)
+        async with leading(storage) as harness:
+            there = labels_by_key(harness)
             assert {key: there.get(key) for key in acknowledged} == acknowledged, f"after {writes} writes"
-            resync_result = await world.reconciler.resync()
+            resync_result = await harness.reconciler.resync()
             assert resync_result.figures["certificates that differed"] == 0, f"after {writes} writes: {resync_result}"
         if finished:
             break
@@ -137,44 +137,44 @@ async def test_untrustworthy_snapshot_is_replaced(
     spoil_it: Callable[[MemoryStorage], Awaitable[None]],
 ) -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        await relabel(world, "n1", "a=b")
+    async with leading(storage) as harness:
+        await relabel(harness, "n1", "a=b")
     await spoil_it(storage)
     storage.read.clear()
     with capture_logs() as logs:
-        async with leading(storage) as world:
+        async with leading(storage) as harness:
             assert [entry["log_level"] for entry in logs if entry["event"].startswith("index snapshot")] == ["warning"]
-            assert len(secrets_read(storage)) == len(labels_by_key(world)) == 20
-            assert labels_by_key(world)["alice/n1"] == "a=b"
+            assert len(secrets_read(storage)) == len(labels_by_key(harness)) == 20
+            assert labels_by_key(harness)["alice/n1"] == "a=b"
             assert not ((await storage.get(HEAD)).value or {})["layers"]
             await identify(storage)
-            await world.reconciler.snapshot.update_if_worthwhile()
+            await harness.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
-    async with leading(storage) as world:
-        assert (len(labels_by_key(world)), secrets_read(storage)) == (20, set())
+    async with leading(storage) as harness:
+        assert (len(labels_by_key(harness)), secrets_read(storage)) == (20, set())
 
 
 async def test_a_token_that_was_revoked_while_all_nodes_were_stopped_never_works_again() -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        token, bearer = await world.tokens.create_token(token_params())
-        _, valid_secret = await world.tokens.create_token(token_params())
-        await world.reconciler.snapshot.update_if_worthwhile()
+    async with leading(storage) as harness:
+        token, bearer = await harness.tokens.create_token(token_params())
+        _, valid_secret = await harness.tokens.create_token(token_params())
+        await harness.reconciler.snapshot.update_if_worthwhile()
     await storage.purge(f"tokens/bob/{token.id}")  # manually, or by an older release
-    async with open_world(storage, load=False) as world:
-        await world.reconciler.take_over_as_leader()
-        assert not world.state.loaded.is_set()
-        world.state.announce_load_complete(world.cluster.get_latest_stamp())
-        assert len(labels_by_key(world)) == 20
-        assert world.tokens.authenticate(valid_secret).username == "bob"
+    async with open_harness(storage, load=False) as harness:
+        await harness.reconciler.take_over_as_leader()
+        assert not harness.state.loaded.is_set()
+        harness.state.announce_load_complete(harness.cluster.get_latest_stamp())
+        assert len(labels_by_key(harness)) == 20
+        assert harness.tokens.authenticate(valid_secret).username == "bob"
         with pytest.raises(NotAuthenticated):
-            world.tokens.authenticate(bearer)
+            harness.tokens.authenticate(bearer)
 
 
 async def test_tokens_work_before_the_snapshot_is_loaded() -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        token, _ = await world.tokens.create_token(token_params())
+    async with leading(storage) as harness:
+        token, _ = await harness.tokens.create_token(token_params())
     storage.read.clear()
     async with leading(storage):
         read = [key for key in storage.read if key.startswith(("tokens/", f"{FOLDER}/parts/"))]
@@ -185,23 +185,23 @@ async def test_external_changes_are_found_and_reported_by_reconciliation() -> No
     storage = await storage_with_snapshot()
     await storage.purge("certificates/alice/n1")
     await spoil(storage, "certificates/alice/n2", labels="by=hand")
-    async with leading(storage) as world:
-        done = await world.reconciler.resync(throttled=True)
+    async with leading(storage) as harness:
+        done = await harness.reconciler.resync(throttled=True)
         assert (done.certificates_gone, done.certificates_changed) == (["alice/n1"], ["alice/n2"])
-        assert (len(labels_by_key(world)), labels_by_key(world)["alice/n2"]) == (19, "by=hand")
-        await world.reconciler.snapshot.update_if_worthwhile()
-    async with leading(storage) as world:
-        assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
+        assert (len(labels_by_key(harness)), labels_by_key(harness)["alice/n2"]) == (19, "by=hand")
+        await harness.reconciler.snapshot.update_if_worthwhile()
+    async with leading(storage) as harness:
+        assert (await harness.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 async def test_externally_removed_certificate_is_not_renewed() -> None:
     storage = await storage_with_snapshot()
     await storage.delete("certificates/alice/n1")
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         with pytest.raises(CertificateNotFound):
-            await world.certificates.renew(CertificateId("alice", name="n1"), "it is due")
-        assert world.ca.placed == []
-        assert "alice/n1" not in labels_by_key(world)
+            await harness.certificates.renew(CertificateId("alice", name="n1"), "it is due")
+        assert harness.ca.placed == []
+        assert "alice/n1" not in labels_by_key(harness)
 
 
 @pytest.mark.parametrize("made", [False, True])
@@ -217,41 +217,41 @@ async def test_late_write_of_an_earlier_leader_hides_no_change(before: bool, mad
         await relabel(new, "n3", "e=f")
         if made:
             await new.reconciler.snapshot.update_if_worthwhile()
-    async with leading(storage, term=3) as world:
-        assert (labels_by_key(world)["alice/n1"], labels_by_key(world)["alice/n3"]) == ("a=b", "e=f")
+    async with leading(storage, term=3) as harness:
+        assert (labels_by_key(harness)["alice/n1"], labels_by_key(harness)["alice/n3"]) == ("a=b", "e=f")
 
 
 async def test_rolled_back_storage_has_no_snapshot_until_reconciled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        await relabel(world, "n1", "a=b")
+    async with leading(storage) as harness:
+        await relabel(harness, "n1", "a=b")
         earlier = copy.deepcopy(storage)
-        await relabel(world, "n2", "c=d")
-        await world.reconciler.snapshot.update_if_worthwhile()
+        await relabel(harness, "n2", "c=d")
+        await harness.reconciler.snapshot.update_if_worthwhile()
         vars(storage).update(vars(earlier))  # an administrator restores a snapshot
         went_back = [True]
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", lambda: answer(bool(went_back)))
-        monkeypatch.setattr(world.cluster.storage, "acknowledge_rollback", went_back.clear)
-        assert (await world.reconciler.resync()).certificates_changed == ["alice/n2"]
+        monkeypatch.setattr(harness.cluster.storage, "is_rolled_back", lambda: answer(bool(went_back)))
+        monkeypatch.setattr(harness.cluster.storage, "acknowledge_rollback", went_back.clear)
+        assert (await harness.reconciler.resync()).certificates_changed == ["alice/n2"]
         assert not ((await storage.get(HEAD)).value or {})["layers"]
-        await relabel(world, "n1", "g=h")
-    async with leading(storage) as world:
-        assert (labels_by_key(world)["alice/n1"], labels_by_key(world)["alice/n2"]) == ("g=h", "")
+        await relabel(harness, "n1", "g=h")
+    async with leading(storage) as harness:
+        assert (labels_by_key(harness)["alice/n1"], labels_by_key(harness)["alice/n2"]) == ("g=h", "")
 
 
 async def test_snapshot_restored_with_storage_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await storage_with_snapshot()
     earlier = copy.deepcopy(storage)
     await storage.purge(HEAD)
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         vars(storage).update(vars(earlier))
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", lambda: answer(True))
-        await world.reconciler.resync()
-        await relabel(world, "n1", "a=b")
-    async with leading(storage) as world:
-        assert labels_by_key(world)["alice/n1"] == "a=b"
+        monkeypatch.setattr(harness.cluster.storage, "is_rolled_back", lambda: answer(True))
+        await harness.reconciler.resync()
+        await relabel(harness, "n1", "a=b")
+    async with leading(storage) as harness:
+        assert labels_by_key(harness)["alice/n1"] == "a=b"
 
 
 async def answer(value: bool) -> bool:
@@ -260,14 +260,14 @@ async def answer(value: bool) -> bool:
 
 async def test_node_without_a_leader_loads_the_snapshot() -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        await relabel(world, "n1", "a=b")
+    async with leading(storage) as harness:
+        await relabel(harness, "n1", "a=b")
     storage.read.clear()
     cluster = SingleNode()
     cluster.leading = False
-    async with open_world(storage, load=False, lead=False, cluster=cluster) as world:
-        await preload(world).load_from_storage()
-        assert (len(labels_by_key(world)), labels_by_key(world)["alice/n1"]) == (20, "a=b")
+    async with open_harness(storage, load=False, lead=False, cluster=cluster) as harness:
+        await preload(harness).load_from_storage()
+        assert (len(labels_by_key(harness)), labels_by_key(harness)["alice/n1"]) == (20, "a=b")
         assert secrets_read(storage) == {"certificates/alice/n1"}
 
 
@@ -281,14 +281,14 @@ async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_re
             raise IssuerUnavailable("away")
 
     storage = await storage_with_snapshot()
-    async with leading(storage, before=before) as world:
+    async with leading(storage, before=before) as harness:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.renew(CertificateId("alice", name="n1"), "it is due")
+            await harness.certificates.renew(CertificateId("alice", name="n1"), "it is due")
     stuck.set()
-    async with leading(storage, before=before) as world:
+    async with leading(storage, before=before) as harness:
         await trio.testing.wait_all_tasks_blocked()
-        assert world.jobs.running_keys() == ["alice/n1"]
-        assert len(labels_by_key(world)) == 20
+        assert harness.jobs.running_keys() == ["alice/n1"]
+        assert len(labels_by_key(harness)) == 20
 
 
 async def test_mixed_version_cluster_writes_no_snapshot_or_dirty_log(
@@ -296,10 +296,10 @@ async def test_mixed_version_cluster_writes_no_snapshot_or_dirty_log(
 ) -> None:
     storage = MemoryStorage(FixedClock())
     await identify(storage, format=formats.INDEX_SNAPSHOT - 1)
-    async with leading(storage) as world:
-        monkeypatch.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-        await world.certificates.request(ALICE, certificate_params())
-        await world.reconciler.snapshot.update_if_worthwhile()
+    async with leading(storage) as harness:
+        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
+        await harness.certificates.request(ALICE, certificate_params())
+        await harness.reconciler.snapshot.update_if_worthwhile()
         assert await storage.list(FOLDER) == []
 
 
@@ -307,29 +307,33 @@ async def test_few_changes_cost_little_however_many_certificates_there_are(monke
     storage, written = await storage_with_snapshot(100), list[int]()
     pack = module.pack_snapshot_part
     monkeypatch.setattr(module, "pack_snapshot_part", lambda entries: (written.append(len(entries)), pack(entries))[1])
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         for turn in range(20):
-            await relabel(world, f"n{turn}", "a=b")
-            await world.reconciler.snapshot.update_if_worthwhile()
+            await relabel(harness, f"n{turn}", "a=b")
+            await harness.reconciler.snapshot.update_if_worthwhile()
         assert max(written) < 50
         assert sum(written) < 150
         assert len(await storage.list(f"{FOLDER}/parts")) < 8
-    async with leading(storage) as world:
-        assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
+    async with leading(storage) as harness:
+        assert (await harness.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 async def test_snapshot_excludes_oversized_entries_and_private_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         monkeypatch.setattr(module, "_MAX_ENTRY_BYTES", 500)
-        await relabel(world, "n1", f"a={'b' * 500}")
-        await relabel(world, "n2", "a=b")
-        world.state.keys_with_pasted_private_key.add("alice/n2")
-        await world.reconciler.snapshot.update_if_worthwhile()
+        await relabel(harness, "n1", f"a={'b' * 500}")
+        await relabel(harness, "n2", "a=b")
+        harness.state.keys_with_pasted_private_key.add("alice/n2")
+        await harness.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         assert secrets_read(storage) == {"certificates/alice/n1", "certificates/alice/n2"}
-        assert (len(labels_by_key(world)), len(labels_by_key(world)["alice/n1"]), labels_by_key(world)["alice/n2"]) == (
+        assert (
+            len(labels_by_key(harness)),
+            len(labels_by_key(harness)["alice/n1"]),
+            labels_by_key(harness)["alice/n2"],
+        ) == (
             20,
             502,
             "a=b",
@@ -341,13 +345,13 @@ async def test_reconciliation_results_survive_a_leader_change(
 ) -> None:
     storage = await storage_with_snapshot()
     monkeypatch.setattr(module, "_MIN_CHANGES_WHEN_IDLE", 10)
-    async with leading(storage) as world, run_in_background(world.reconciler.snapshot.dirty_log.flush_continuously):
+    async with leading(storage) as harness, run_in_background(harness.reconciler.snapshot.dirty_log.flush_continuously):
         await storage.purge("certificates/alice/n1")
-        await world.reconciler.resync()
-        await world.reconciler.snapshot.update_if_worthwhile()
+        await harness.reconciler.resync()
+        await harness.reconciler.snapshot.update_if_worthwhile()
         await trio.sleep(1)
-    async with leading(storage) as world:
-        assert len(labels_by_key(world)) == 19
+    async with leading(storage) as harness:
+        assert len(labels_by_key(harness)) == 19
 
 
 async def test_policy_that_denies_the_snapshot_blocks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -360,19 +364,19 @@ async def test_policy_that_denies_the_snapshot_blocks_nothing(monkeypatch: pytes
         return await put(key, value, expected=expected)
 
     monkeypatch.setattr(storage, "put", denied)
-    async with leading(storage) as world:
-        assert len(secrets_read(storage)) == len(labels_by_key(world)) == 20
-        await relabel(world, "n1", "a=b")
-        await world.reconciler.snapshot.update_if_worthwhile()
-        assert labels_by_key(world)["alice/n1"] == "a=b"
+    async with leading(storage) as harness:
+        assert len(secrets_read(storage)) == len(labels_by_key(harness)) == 20
+        await relabel(harness, "n1", "a=b")
+        await harness.reconciler.snapshot.update_if_worthwhile()
+        assert labels_by_key(harness)["alice/n1"] == "a=b"
 
 
 async def test_secret_changes_without_certificate_changes_do_not_grow_the_snapshot() -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         for number in range(5):
-            await world.issuing.store._storage.destroy_versions(f"certificates/alice/n{number}", [7])
-            await world.reconciler.snapshot.update_if_worthwhile()
+            await harness.issuing.store._storage.destroy_versions(f"certificates/alice/n{number}", [7])
+            await harness.reconciler.snapshot.update_if_worthwhile()
         assert len(((await storage.get(HEAD)).value or {})["layers"]) == 1
         assert await storage.list(f"{FOLDER}/changes") == []
 
@@ -388,37 +392,37 @@ async def test_policy_without_the_snapshot_path_blocks_nothing_during_an_upgrade
 
     storage = Guarded(FixedClock())
     await identify(storage)
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         with monkeypatch.context() as earlier:
-            earlier.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-            await world.reconciler.snapshot.begin_term()
-        await world.certificates.request(ALICE, certificate_params(name="n1"))
+            earlier.setattr(harness.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
+            await harness.reconciler.snapshot.begin_term()
+        await harness.certificates.request(ALICE, certificate_params(name="n1"))
         with capture_logs() as logs:
-            await world.reconciler.snapshot.update_if_worthwhile()
-            await relabel(world, "n1", "a=b")
+            await harness.reconciler.snapshot.update_if_worthwhile()
+            await relabel(harness, "n1", "a=b")
         assert not [entry for entry in logs if entry["log_level"] == "error"]
-    async with open_world(storage, load=False) as world:
-        await preload(world).load_from_storage()
-        assert labels_by_key(world) == {"alice/n1": "a=b"}
+    async with open_harness(storage, load=False) as harness:
+        await preload(harness).load_from_storage()
+        assert labels_by_key(harness) == {"alice/n1": "a=b"}
 
 
 async def test_snapshot_is_discarded_after_an_older_release_has_led(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
+    async with leading(storage) as harness:
         with monkeypatch.context() as mixed:
-            mixed.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-            await world.reconciler.snapshot.begin_term()
-            await relabel(world, "n1", "a=b")  # without a dirty log entry
+            mixed.setattr(harness.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
+            await harness.reconciler.snapshot.begin_term()
+            await relabel(harness, "n1", "a=b")  # without a dirty log entry
     storage.read.clear()
-    async with leading(storage, 2) as world:
+    async with leading(storage, 2) as harness:
         assert len(secrets_read(storage)) == 20
-        assert labels_by_key(world)["alice/n1"] == "a=b"
+        assert labels_by_key(harness)["alice/n1"] == "a=b"
 
 
 async def test_certificate_is_unchanged_if_the_dirty_log_write_fails() -> None:
     storage = await storage_with_snapshot()
-    async with leading(storage) as world:
-        notes = world.reconciler.snapshot.dirty_log
+    async with leading(storage) as harness:
+        notes = harness.reconciler.snapshot.dirty_log
         storage.fail_next = [StorageUnavailable("down")]
         with pytest.raises(StorageUnavailable):
             async with notes.log_before_write("certificates/alice/n1"):

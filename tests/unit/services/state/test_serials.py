@@ -8,23 +8,23 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
-from tests.unit.services.harness import ALICE, certificate_params, open_world
+from tests.unit.services.harness import ALICE, certificate_params, open_harness
 
 
 @pytest.mark.parametrize("trace", ["record", "renewal state", "serial number"])
 async def test_each_trace_of_a_revocation_applies_only_to_its_version(trace: str) -> None:
-    async with open_world() as world:
-        stored = await world.certificates.request(ALICE, certificate_params())
+    async with open_harness() as harness:
+        stored = await harness.certificates.request(ALICE, certificate_params())
         certificate = stored.certificate
         other_version = replace(certificate, serial="abc", fingerprint="def")
-        assert not world.state.serials.look_up(certificate).is_revoked
+        assert not harness.state.serials.look_up(certificate).is_revoked
         if trace == "record":
             certificate = replace(certificate, revoked_at=1)
         elif trace == "renewal state":
             at = datetime(2026, 1, 1, tzinfo=UTC)
             window = AriRenewalWindow(start=at, end=at + timedelta(seconds=1), revoked=True)
-            world.state.publish_renewal_state(certificate.key, RenewalState(leaf=certificate.fingerprint, ari=window))
+            harness.state.publish_renewal_state(certificate.key, RenewalState(leaf=certificate.fingerprint, ari=window))
         else:
-            world.removal.revocations.versions.revoked.record_revocation(stored)
-        assert world.state.serials.look_up(certificate).is_revoked
-        assert not world.state.serials.look_up(other_version).is_revoked
+            harness.removal.revocations.versions.revoked.record_revocation(stored)
+        assert harness.state.serials.look_up(certificate).is_revoked
+        assert not harness.state.serials.look_up(other_version).is_revoked

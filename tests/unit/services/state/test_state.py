@@ -13,7 +13,7 @@ from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting
 from acme_manager.services.state.state import ClusterState
 from acme_manager.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.harness import ALICE, certificate_params, open_world, worker_runs
+from tests.unit.services.harness import ALICE, certificate_params, open_harness, worker_runs
 
 
 async def test_owner_that_got_a_retry_response_is_loaded_first() -> None:
@@ -66,16 +66,16 @@ async def test_unreadable_entry_does_not_affect_others() -> None:
 
 
 async def test_term_starts_with_a_storage_scan_and_repeats_it(autojump_clock: trio.testing.MockClock) -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, certificate_params())
-        storage = world.storage
-    async with open_world(storage, load=False, lead=False) as world:
+    async with open_harness() as harness:
+        await harness.certificates.request(ALICE, certificate_params())
+        storage = harness.storage
+    async with open_harness(storage, load=False, lead=False) as harness:
         agreed: list[int] = []
         reign = LeaderTermRunner(
-            cluster=world.cluster,
-            state=world.state,
-            jobs=world.jobs,
-            reconciler=world.reconciler,
+            cluster=harness.cluster,
+            state=harness.state,
+            jobs=harness.jobs,
+            reconciler=harness.reconciler,
             worker_runs=worker_runs(),
             on_reconciled=agreed.append,
             reconcile_interval=1800,
@@ -83,25 +83,25 @@ async def test_term_starts_with_a_storage_scan_and_repeats_it(autojump_clock: tr
         with trio.move_on_after(4000):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(reign, 5)
-                await world.state.loaded.wait()
-                assert len(world.certificates.list(CertificateAccessFilter("alice"))) == 1
+                await harness.state.loaded.wait()
+                assert len(harness.certificates.list(CertificateAccessFilter("alice"))) == 1
                 await storage.purge("certificates/alice/test/example.com")
                 await trio.sleep(1900)
-                assert world.certificates.list(CertificateAccessFilter("alice")) == []
+                assert harness.certificates.list(CertificateAccessFilter("alice")) == []
         assert agreed == [5, 5, 5]
 
 
 async def test_stored_change_is_not_reported_as_failed_when_leadership_is_lost() -> None:
-    async with open_world() as world:
-        token, _ = await world.tokens.create_token(TokenParams(username="alice", scope=("read",)))
+    async with open_harness() as harness:
+        token, _ = await harness.tokens.create_token(TokenParams(username="alice", scope=("read",)))
 
         def refuse(key: str) -> None:
             raise NotLeader("this node is not the leader; 'n2' is", "n2")
 
-        world.cluster.remove = refuse  # type: ignore[method-assign]
+        harness.cluster.remove = refuse  # type: ignore[method-assign]
         with pytest.raises(OutcomeUnknown, match="'n2' is"):
-            await world.tokens.revoke_token(token.id)
-        assert not (await world.storage.get(f"tokens/alice/{token.id}")).value
+            await harness.tokens.revoke_token(token.id)
+        assert not (await harness.storage.get(f"tokens/alice/{token.id}")).value
 
 
 def test_renewal_state_is_published_once_and_removed_with_its_certificate() -> None:

@@ -25,8 +25,8 @@ NONEXISTENT_NAMES = {
 
 def snapshot(api: Api) -> dict[str, bytes]:
     """Return all shared and stored records, except the audit log."""
-    kept = {key: value for key, value in api.world.cluster.items("") if not key.startswith(("audit/", "session-"))}
-    versions = {key: b"%d" % len(found) for key, found in api.world.storage._histories.items() if "audit" not in key}
+    kept = {key: value for key, value in api.harness.cluster.items("") if not key.startswith(("audit/", "session-"))}
+    versions = {key: b"%d" % len(found) for key, found in api.harness.storage._histories.items() if "audit" not in key}
     return kept | versions
 
 

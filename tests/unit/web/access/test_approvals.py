@@ -11,7 +11,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, hash_secret
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.harness import open_api
-from tests.unit.services.harness import open_world, token_params
+from tests.unit.services.harness import open_harness, token_params
 from tests.unit.web.access.helpers import secret_of
 from tests.unit.web.access.sso import GROUP, member
 from tests.unit.web.browser import Browser, administrator, owner
@@ -38,7 +38,7 @@ async def approve_all(api):
 
 
 def issued_names(api):
-    return [name.value for certificate in api.world.state.certificates.records() for name in certificate.identifiers]
+    return [name.value for certificate in api.harness.state.certificates.records() for name in certificate.identifiers]
 
 
 async def test_certificate_is_issued_once_it_is_approved():
@@ -184,9 +184,9 @@ async def test_edit_is_applied_after_approval_unless_it_would_undo_another_chang
             "certificate-update"
         )
         assert (await shop.submit(edit, san=NAME)).goes_to == "approvals?said=approval-queued"
-        await api.services.certificates.actions.renew(api.world.state.certificates.records()[0].id, "due")
+        await api.services.certificates.actions.renew(api.harness.state.certificates.records()[0].id, "due")
         if meanwhile == "recreated":
-            await api.world.removal.delete(api.world.state.certificates.records()[0].id, revoke=False)
+            await api.harness.removal.delete(api.harness.state.certificates.records()[0].id, revoke=False)
             await shop.submit(form, issuer="test", domain="shop.example")
             await api.settle()
         if meanwhile == "edited":
@@ -200,7 +200,7 @@ async def test_queued_request_survives_a_restart():
         await api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(await administrator(api), owner="shop")
         queued = api.services.certificates.queued_requests.list_all()
-    async with open_world(api.world.storage) as restarted:
+    async with open_harness(api.harness.storage) as restarted:
         assert restarted.services.certificates.queued_requests.list_all() == queued != []
         assert [request.status for request in restarted.services.access.approvals.list_requests()] == ["pending"]
 

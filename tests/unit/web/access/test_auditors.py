@@ -44,7 +44,7 @@ async def test_auditor_sees_every_admin_page_without_buttons() -> None:
             if path == "events" or path.startswith("login"):
                 continue
             address = address_of(path, route, BOB.place)
-            await api.world.audit._try_store_pending()  # otherwise, the hash chain can grow between two requests
+            await api.harness.audit._try_store_pending()  # otherwise, the hash chain can grow between two requests
             page, theirs = await auditor.get(address), await admin.get(address)
             if path in FORMS or (route.who is Role.SCOPED and route.html):
                 assert page.status == 403, path

@@ -27,14 +27,17 @@ DIRECTORY = f"{URL}/acme/directory"
 @asynccontextmanager
 async def open_shop() -> AsyncIterator[tuple[Api, AcmeServer]]:
     async with open_acme_test_server(serve=False) as acme_site:
-        yield Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app), acme_site.acme  # type: ignore[arg-type]
+        yield (
+            Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app),
+            acme_site.acme,
+        )  # type: ignore[arg-type]
 
 
 async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -> None:
     async with open_shop() as (api, acme):
         params = TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example", "shop.example"))
-        token, _ = await api.world.tokens.create_token(params)
-        unlimited, _ = await api.world.tokens.create_token(TokenParams(username="all", scope=(Scope.CREATE,)))
+        token, _ = await api.harness.tokens.create_token(params)
+        unlimited, _ = await api.harness.tokens.create_token(TokenParams(username="all", scope=(Scope.CREATE,)))
         admin = await administrator(api)
         listed = await admin.get("tokens")
         form = listed.form("acme-key")  # the only form: an unrestricted token has no EAB credentials
@@ -57,7 +60,7 @@ async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -
 
 async def test_non_admins_get_only_their_own_eab_credentials() -> None:
     async with open_shop() as (api, _):
-        other, _ = await api.world.tokens.create_token(
+        other, _ = await api.harness.tokens.create_token(
             TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example",))
         )
         browser = await owner(api, Scope.CREATE, username="web", domains=("*.shop.example",))
@@ -82,13 +85,13 @@ async def test_no_eab_credentials_without_acme_server() -> None:
 
 async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
     async with open_acme_test_server() as acme_site:
-        api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
+        api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)  # type: ignore[arg-type]
         token, other = await acme_site.token("web"), await acme_site.token("web")
         for client_token, name in ((token, "www.example.com"), (other, "api.example.com")):
             client = acme_site.client()
             await client.register(await acme_site.eab(client_token))
             await client.certificate(name)
-        await acme_site.world.services.activity.fetches.flush()
+        await acme_site.harness.services.activity.fetches.flush()
         admin = await administrator(api)
         form = Form.read((await admin.get("tokens")).root.all("form", action="acme-key")[0])
         listed = (await admin.submit(form, id=token.id)).id("accounts")
@@ -98,7 +101,7 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
 
 async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
     async with open_acme_test_server() as acme_site:
-        services, state = acme_site.world.services, acme_site.world.state
+        services, state = acme_site.harness.services, acme_site.harness.state
         with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
             token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
             client = acme_site.client()
@@ -107,7 +110,7 @@ async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
             state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
             alerts = await compute_notified_alerts(services.alerts.collector, None)
             assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
-            api = Api(world=acme_site.world, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
+            api = Api(harness=acme_site.harness, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
             impact = (await admin.get(f"token-revoke?id={token.id}")).id("impact").text
             assert "www.example.com" in impact
@@ -126,7 +129,7 @@ async def test_only_latest_clients_are_listed_without_reading_storage(
             await client.register(await acme_site.eab(token))
             await client.certificate(name)
         monkeypatch.delattr(type(acme_site.acme.accounts), "find_by_id")
-        api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
+        api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)  # type: ignore[arg-type]
         admin = await administrator(api)
         listed = (await admin.submit((await admin.get("tokens")).form("acme-key"))).id("accounts")
         assert len(listed.all("a")) == 1
@@ -141,13 +144,13 @@ async def test_acme_client_certificates_are_titled_by_domain() -> None:
             raise IssuanceFailed("no")
 
     async with open_acme_test_server(before=perhaps_refuse) as acme_site:
-        with acme_site.world.services.catalogue.certificates.watch_state():
+        with acme_site.harness.services.catalogue.certificates.watch_state():
             client = await acme_site.registered()
             await client.certificate("www.example.com")
             refused = True
             _, order = await client.order("api.example.com")
             await client.post(order["finalize"], {"csr": csr_for("api.example.com")})
-            api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
+            api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
             pages = await admin.get(), await admin.get("certificates")
             found = (link for page in pages for link in page.root.all("a") if link["href"].startswith("certificate?"))

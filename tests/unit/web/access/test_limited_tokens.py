@@ -100,7 +100,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
         fields = {"domains": ("mine*",), "limits_reading": True}
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
         token = (await alice.get()).form("logout").values["form_token"]
-        await api.world.base.collections.flush()
+        await api.harness.base.collections.flush()
         before = snapshot(api)
         for path, route in get_routes(api):
             if route.query and not path.startswith("login"):
@@ -130,7 +130,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                 answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
         api.services.activity.reports.remove_host(f"alice/{NOTHING['host']}")
-        await api.world.base.collections.flush()
+        await api.harness.base.collections.flush()
         after = snapshot(api)
         changed = {key for key in before | after if before.get(key) != after.get(key)}
         traces_of_removed_host = ("access-changes", f"hosts/alice/{NOTHING['host']}")
@@ -158,10 +158,12 @@ async def test_audit_log_shows_only_covered_certificates_and_own_actions() -> No
     async with open_with_two_certificates(limits_reading=True) as (api, headers), audited(api):
         fields = {"owner": "alice", "status": 200}
         plant_entry(
-            api.world.audit, action="certificate.renew", object="alice/test/one.example", actor="API key", **fields
+            api.harness.audit, action="certificate.renew", object="alice/test/one.example", actor="API key", **fields
         )
-        plant_entry(api.world.audit, action="certificate.renew", object="alice/web", actor="API key", **fields)
-        plant_entry(api.world.audit, action="certificate.delete", object="alice/gone", actor="token t-alice-", **fields)
+        plant_entry(api.harness.audit, action="certificate.renew", object="alice/web", actor="API key", **fields)
+        plant_entry(
+            api.harness.audit, action="certificate.delete", object="alice/gone", actor="token t-alice-", **fields
+        )
         found = await (await api.client.get("/api/v1/audit", headers=headers)).get_json()
         assert [entry["object"] for entry in found["entries"]] == ["alice/gone", *["alice/test/one.example"] * 2]
 
@@ -175,13 +177,13 @@ async def open_with_two_certificates(**facts: Any) -> AsyncIterator[tuple[Api, M
     """Open a node with one fully and one partly covered certificate, and yield the restricted token's headers too."""
     async with open_api() as api:
         for one in (ONE, BOTH, {**BOTH, "name": "web"}):
-            await api.world.certificates.request(ALICE, certificate_params(**one))
+            await api.harness.certificates.request(ALICE, certificate_params(**one))
         yield api, api.token(**{"domains": ("one.*",), **facts})
 
 
 async def test_conflict_with_hidden_certificate_suggests_choosing_a_name() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(
+        await api.harness.certificates.request(
             ALICE, certificate_params(domain="one.example", issuer="test", san="two.example")
         )
         headers = api.token(domains=("one.*",), limits_reading=True)
@@ -207,12 +209,12 @@ CHANGES = (
 @pytest.mark.parametrize(("limits_reading", "status"), [(True, 404), (False, 403)])
 async def test_restricted_token_changes_only_fully_covered_certificates(limits_reading: bool, status: int) -> None:
     async with open_with_two_certificates(limits_reading=limits_reading) as (api, headers):
-        before = dict(api.world.state.certificates.items())
+        before = dict(api.harness.state.certificates.items())
         for method, path, body in CHANGES:
             response = await api.client.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
             assert response.status_code == status, (method, path)
-        assert dict(api.world.state.certificates.items()) == before
-        assert api.world.ca.revoked == []
+        assert dict(api.harness.state.certificates.items()) == before
+        assert api.harness.ca.revoked == []
         for method, path, body in (
             ("PUT", "", {**ONE, "labels": "a=b"}),
             ("POST", "/renew", ONE),
@@ -254,8 +256,8 @@ async def test_restrictions_apply_to_ui_forms() -> None:
         ):
             assert (await alice.post(page, about | more)).status == 403, page
         await trio.testing.wait_all_tasks_blocked()
-        assert api.world.ca.revoked == []
-        assert len(api.world.ca.placed) == 3
+        assert api.harness.ca.revoked == []
+        assert len(api.harness.ca.placed) == 3
 
 
 async def test_host_reports_are_limited_to_covered_certificates() -> None:
@@ -270,7 +272,7 @@ async def test_host_reports_are_limited_to_covered_certificates() -> None:
 async def test_hidden_lookalikes_are_not_named() -> None:
     async with open_with_two_certificates(limits_reading=True) as (api, headers):
         for name, domain in (("a b", "one.example"), ("ab", "two.example")):
-            api.world.state.publish_certificate(certificate(domain, "alice", issuer="test", name=name))
+            api.harness.state.publish_certificate(certificate(domain, "alice", issuer="test", name=name))
         for path in ("/api/v1/certificate/metadata?name=a+b", "/certificates"):
             listed = await (await api.client.get(path, headers=headers)).get_json()
             assert not [one for one in listed if "lookalikes" in one]

@@ -163,7 +163,7 @@ async def test_a_session_ends_with_its_token() -> None:
 
 async def test_a_session_ends_when_its_token_is_replaced_revoked_or_given_other_rights() -> None:
     async with open_api() as api:
-        tokens = api.world.state.tokens
+        tokens = api.harness.state.tokens
         for change in ({"token_hash": hash_secret("new")}, {"scope": ()}, {"username": "bob"}, None):
             browser = await owner(api, Scope.READ)
             assert (await browser.get()).status == 200
@@ -198,7 +198,7 @@ async def test_logout_works_without_leader_and_storage() -> None:
     async with open_api(replaced={"cluster": cluster}, waits=SHORT) as api:
         browser = await administrator(api)
         cookie = browser.cookie("acme_manager_session")
-        api.world.storage.down = StorageUnavailable("sealed")
+        api.harness.storage.down = StorageUnavailable("sealed")
         page = await browser.submit((await browser.get()).form("logout"))
         assert page.goes_to == "login?ended=1"
         assert (await browser.get()).status == 303
@@ -208,7 +208,7 @@ async def test_logout_works_without_leader_and_storage() -> None:
 async def test_login_works_during_storage_outage_with_cached_session_key() -> None:
     async with open_api() as api:
         browser = await administrator(api)
-        api.world.storage.down = StorageUnavailable("sealed")
+        api.harness.storage.down = StorageUnavailable("sealed")
         assert (await browser.get()).status == 200
 
 
@@ -231,7 +231,7 @@ async def test_form_without_csrf_token_is_refused() -> None:
             page = await browser.submit(form, username="alice", form_token=value)
             assert page.status == 403
             assert "token" in page.said
-        assert not list(api.world.state.tokens.items())
+        assert not list(api.harness.state.tokens.items())
 
 
 @pytest.mark.parametrize(

@@ -155,7 +155,7 @@ async def test_download_file_names_are_sanitized() -> None:
             "x" * 200,
         ):
             try:
-                await api.world.certificates.request(ALICE, certificate_params(domain="n.example", name=name))
+                await api.harness.certificates.request(ALICE, certificate_params(domain="n.example", name=name))
             except InvalidRequest:
                 continue
             taken += 1

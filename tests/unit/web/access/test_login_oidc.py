@@ -72,7 +72,7 @@ async def test_member_of_several_teams_can_switch_owner() -> None:
     config = attrs.evolve(OIDC, owners=(*OIDC.owners, mail, OidcOwner("others", "secret", (Scope.READ,))))
     async with open_sso_site(config) as site, audited(site.api):
         for owner in ("web", "mail", "secret"):
-            site.api.world.state.publish_certificate(certificate(f"{owner}.example", owner))
+            site.api.harness.state.publish_certificate(certificate(f"{owner}.example", owner))
         await site.come_back(await site.begin())
         first = await site.browser.get("certificates")
         assert "web.example" in first.text
@@ -95,7 +95,7 @@ async def test_missing_groups_claim_is_explained() -> None:
         site.provider.claims["groups"] = []
         await site.come_back(await site.begin())
         assert "None of your SSO groups is mapped to a team" in (await site.browser.get()).text
-        site.api.world.state.publish_certificate(certificate("hers.example", "alice"))
+        site.api.harness.state.publish_certificate(certificate("hers.example", "alice"))
         site.provider.claims["groups"] = ["web-team"]
         await site.browser.submit((await site.browser.get()).form("logout"))
         await site.come_back(await site.begin())
@@ -114,7 +114,7 @@ async def test_report_only_user_can_view_without_private_keys(scope: Scope, has_
 async def test_owner_gets_group_permissions_and_requested_page() -> None:
     async with open_sso_site() as site, audited(site.api):
         for one in (certificate("hers.example", "web"), certificate("other.example", "alice")):
-            site.api.world.state.publish_certificate(one)
+            site.api.harness.state.publish_certificate(one)
         wanted = await site.browser.get("certificates?q=example")
         login = await site.browser.follow(wanted)
         (button,) = [link for link in login.root.all("a") if link.text == "Log in with Example"]
@@ -306,7 +306,7 @@ async def test_callback_guesses_are_throttled() -> None:
 
 async def test_login_does_not_start_without_storage_or_provider() -> None:
     async with open_sso_site() as site:
-        site.api.world.storage.down = StorageUnavailable("sealed")
+        site.api.harness.storage.down = StorageUnavailable("sealed")
         assert (await site.browser.get("login-oidc")).status == 503
     async with open_api() as api:
         page = await Browser(api).get("login-oidc")

@@ -30,13 +30,13 @@ async def with_twins() -> AsyncIterator[tuple[Api, Browser]]:
     async with open_api(clock=(clock := MovableClock())) as api:
         for name in (EVE, TWIN):
             for fields in ({"name": "own"}, {}):
-                await api.world.certificates.request(attrs.evolve(ALICE, username=name), certificate_params(**fields))
+                await api.harness.certificates.request(attrs.evolve(ALICE, username=name), certificate_params(**fields))
         clock.at += timedelta(minutes=1)
         yield api, await administrator(api)
 
 
 def left(api: Api) -> set[str]:
-    return {key for key, _ in api.world.state.certificates.items()}
+    return {key for key, _ in api.harness.state.certificates.items()}
 
 
 OWN = {"name": "own"}, {"issuer": "test", "domain": "example.com"}
@@ -61,11 +61,11 @@ async def test_a_certificate_is_changed_and_renewed_for_exactly_its_owner(which:
         form = (await admin.get(f"certificate-update?{query}")).form("certificate-update")
         page = await admin.submit(form, labels="a=b")
         assert page.goes_to == f"certificate?{query}&said=changed"
-        assert [record.id for _, record in api.world.state.certificates.items() if record.labels] == [api_id(api, id)]
+        assert [record.id for _, record in api.harness.state.certificates.items() if record.labels] == [api_id(api, id)]
         form = (await admin.follow(page)).form("certificate-renew")
         assert (await admin.submit(form)).goes_to == f"certificate?{query}&said=renewing"
         await trio.testing.wait_all_tasks_blocked()
-        assert [record.id for _, record in api.world.state.certificates.items() if record.renewal_count] == [
+        assert [record.id for _, record in api.harness.state.certificates.items() if record.renewal_count] == [
             api_id(api, id)
         ]
 
@@ -102,7 +102,9 @@ async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
     async with with_twins() as (api, admin):
         api.token(Scope.READ, username=TWIN)
         id = f"t-{TWIN}-read"
-        api.world.storage.seed(f"tokens/{TWIN}/{id}", token_to_storage_record(api.services.access.tokens.get_token(id)))
+        api.harness.storage.seed(
+            f"tokens/{TWIN}/{id}", token_to_storage_record(api.services.access.tokens.get_token(id))
+        )
         form = (await admin.get(f"token-replace?{urlencode({'id': id})}")).form("token-replace")
         assert (await admin.submit(form, keep_secret="", duration="1d")).status == 200
         assert api.services.access.tokens.get_token(id).username == TWIN

@@ -17,8 +17,8 @@ from tests.unit.web.browser import Form, administrator
 
 async def test_team_members_are_self_sufficient_without_an_admin() -> None:
     async with member() as site, audited(site.api):
-        site.api.world.state.publish_certificate(certificate("hers.example", "shop"))
-        site.api.world.state.publish_certificate(certificate("other.example", "blog"))
+        site.api.harness.state.publish_certificate(certificate("hers.example", "shop"))
+        site.api.harness.state.publish_certificate(certificate("other.example", "blog"))
         page = await site.browser.get("certificates")
         assert ("hers.example" in page.text, "other.example" in page.text) == (True, False)
         form = (await site.browser.get("token-create")).form("token-create")
@@ -44,7 +44,7 @@ async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() 
         await api.services.access.teams.save_team("pay", Team(groups=("Pay Team",), guards=("*.pay.example",)))
         await api.services.access.teams.save_team("shop", Team(groups=("shop-staff",), names=("shop.example",)))
         for domain in ("www.shop.example", "192.0.2.1"):
-            api.world.state.publish_certificate(certificate(domain, "shop"))
+            api.harness.state.publish_certificate(certificate(domain, "shop"))
         admin = await administrator(api)
         page = await admin.get("team?owner=shop")
 
@@ -87,7 +87,7 @@ async def test_removing_group_from_team_ends_access_immediately() -> None:
 async def test_member_of_two_teams_can_switch() -> None:
     async with member() as site:
         await site.api.services.access.teams.save_team("blog", Team(groups=(GROUP,)))
-        site.api.world.state.publish_certificate(certificate("theirs.example", "blog"))
+        site.api.harness.state.publish_certificate(certificate("theirs.example", "blog"))
         address = "certificate?owner=blog&issuer=le&domain=theirs.example"
         refused = (await site.browser.get(address)).root.one("main")
         (change,) = refused.all("form", action="login-owner")
@@ -128,7 +128,7 @@ async def test_requester_cannot_self_approve_with_token_of_their_other_team(asks
 async def test_members_set_their_teams_notification_contact() -> None:
     async with member() as site:
         everybody = NotificationReceiver(name="teams", to="mailtos://mail.example?to={contact}", teams=True)
-        settings = site.api.world.base.context.settings
+        settings = site.api.harness.base.context.settings
         common = attrs.evolve(settings.common, notifications=(everybody,))
         settings.apply_config(attrs.evolve(settings.config, common=common))
         assert not site.api.services.notifier.receivers

@@ -11,14 +11,14 @@ from tests.unit.web.browser import administrator
 
 async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
     async with open_api() as api:
-        chosen = (await api.world.certificates.request(ALICE, certificate_params(name="www"))).certificate
+        chosen = (await api.harness.certificates.request(ALICE, certificate_params(name="www"))).certificate
         admin = await administrator(api)
         page = await admin.get("token-create?username=alice&scope=read&certificates=www")
         assert '<option value="www">' in page.body
         for mistake in ({"certificates": "www, ww"}, {"username": "bob"}, {"scope": "create"}):
             assert list((await admin.submit(page.form("token-create"), **mistake)).wrong()) == ["certificates"]
         await admin.submit(page.form("token-create"))
-        (token,) = [token for token in api.world.state.tokens.records() if chosen.key in token.certificates]
+        (token,) = [token for token in api.harness.state.tokens.records() if chosen.key in token.certificates]
         assert token.read_access.covers(replace(chosen, san="new.example.com"))
         assert not token.read_access.covers(replace(chosen, name="other"))
 
@@ -33,11 +33,11 @@ async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
 async def test_token_with_names_installs_the_chosen_certificate() -> None:
     async with open_api() as api:
         for name in ("www", "shop"):
-            await api.world.certificates.request(ALICE, certificate_params(name=name))
+            await api.harness.certificates.request(ALICE, certificate_params(name=name))
         admin = await administrator(api)
         page = await admin.get("token-create?username=alice&scope=read&certificates=www")
         await admin.submit(page.form("token-create"), domains="web1.example.org")
-        (token,) = [token for token in api.world.state.tokens.records() if token.installs == ("www",)]
+        (token,) = [token for token in api.harness.state.tokens.records() if token.installs == ("www",)]
         page = await admin.get(f"token-replace?id={token.id}")
         await admin.submit(page.form("token-replace"), installs="shop")
-        assert api.world.state.tokens.get(token.id).installs == ("shop",)
+        assert api.harness.state.tokens.get(token.id).installs == ("shop",)

@@ -21,7 +21,7 @@ async def submit(browser, page, token=None, **fields):
 
 async def enroll(desk, host):
     """Create an install command as the team member, use it, and return the host's token."""
-    desk.api.world.state.publish_certificate(certificate("shop.example", "shop"))
+    desk.api.harness.state.publish_certificate(certificate("shop.example", "shop"))
     form = (await desk.browser.get("host-add?certificate=shop/le/shop.example")).form("host-add")
     code = re.search(r"/install/([\w.~-]+)", (await desk.browser.submit(form)).text)[1]
     joined = await desk.api.client.post("/api/v1/invitation/host", json={"code": code, "host": host})
@@ -97,7 +97,7 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
             return (await api.client.open(f"/api/v1/{path}", method=method, json=body, headers=ADMIN)).status_code
 
         with monkeypatch.context() as mixed:
-            mixed.setattr(api.world.cluster, "get_data_format", lambda: formats.TOKEN_LIFETIMES - 1)
+            mixed.setattr(api.harness.cluster, "get_data_format", lambda: formats.TOKEN_LIFETIMES - 1)
             assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 409
         assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 204
         assert await as_administrator("PUT", "team/shop", groups=[GROUP]) == 204, "the limit stays"

@@ -32,8 +32,8 @@ INVALID_VALUES: Mapping[str, Any] = {
 def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
     """Store a token for an owner of the same name."""
     token = Token(id=id, token_hash=hash_secret(id), username=id, scope=(Scope.READ,), expires=expires)
-    api.world.state.tokens.put(id, token)
-    api.world.storage.seed(f"tokens/{id}/{id}", token_to_storage_record(token))
+    api.harness.state.tokens.put(id, token)
+    api.harness.storage.seed(f"tokens/{id}/{id}", token_to_storage_record(token))
     return token
 
 
@@ -41,7 +41,7 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
     async with open_api() as api:
         admin = await administrator(api)
         with monkeypatch.context() as older:
-            older.setattr(api.world.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
+            older.setattr(api.harness.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
             assert "purpose" not in (await admin.get("token-create")).form("token-create").values
         form = (await admin.get("token-create")).form("token-create")
         assert form.values["scope"] == "read"
@@ -51,7 +51,7 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
         assert "be shown again" in page.said
         bearer = secret_of(page)
         assert await status_of(api, bearer) == 200
-        (token,) = [token for _, token in api.world.state.tokens.items()]
+        (token,) = [token for _, token in api.harness.state.tokens.items()]
         assert (token.username, token.purpose, token.scope) == ("web", "Anna, laptop", (Scope.READ, Scope.CREATE))
         for word, seen in (("laptop", True), ("desktop", False)):
             assert ("Anna, laptop" in (await admin.get(f"tokens?q={word}")).text) is seen
@@ -79,7 +79,7 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -
         assert set(response.wrong()) >= {"duration", "rate_limit_window", "rate_limit_max_requests"}
         again = response.form(form.action).values
         assert {name: again[name] for name in INVALID_VALUES} == INVALID_VALUES
-        assert [token for _, token in api.world.state.tokens.items()] == [before]
+        assert [token for _, token in api.harness.state.tokens.items()] == [before]
         api.token(username="second")
         nobody = await admin.submit(form, username="")
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
@@ -90,13 +90,13 @@ async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
         admin = await administrator(api)
         form = (await admin.get("token-create")).form("token-create")
         old = secret_of(await admin.submit(form, username="web", issuers="te*", rate_limit_max_requests="7"))
-        (id,) = [id for id, _ in api.world.state.tokens.items()]
+        (id,) = [id for id, _ in api.harness.state.tokens.items()]
         form = (await admin.get(f"token-replace?id={id}")).form("token-replace")
         assert (form.values["username"], form.values["issuers"]) == ("web", "te*")
         assert (form.values["duration"], form.values["rate_limit_max_requests"]) == ("90d", "7")
         new = secret_of(await admin.submit(form, keep_secret="", duration="1y"))
         assert [await status_of(api, bearer) for bearer in (old, new)] == [401, 200]
-        assert [token for token, _ in api.world.state.tokens.items()] == [id]
+        assert [token for token, _ in api.harness.state.tokens.items()] == [id]
         for address in ("token-replace?id=gone", "token-revoke?id=gone"):
             assert (await admin.get(address)).status == 404
 
@@ -122,7 +122,7 @@ async def test_token_is_revoked_after_typed_confirmation() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         bearer = secret_of(await admin.submit((await admin.get("token-create")).form("token-create"), username="web"))
-        (id,) = [id for id, _ in api.world.state.tokens.items()]
+        (id,) = [id for id, _ in api.harness.state.tokens.items()]
         form = (await admin.get(f"token-revoke?id={id}")).form("token-revoke")
         refused = await admin.submit(form, typed="wbe")
         assert (refused.status, refused.wrong()) == (400, {"typed": "type 'web' to confirm"})
@@ -146,7 +146,7 @@ async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
         for address in ("token-create", "token-replace", "token-revoke"):
             sent = {"form_token": form_token, "id": "web", "username": "web", "typed": "web"}
             assert (await alice.post(address, sent)).status == 403
-        assert sorted(id for id, _ in api.world.state.tokens.items()) == ["t-alice-", "web"]
+        assert sorted(id for id, _ in api.harness.state.tokens.items()) == ["t-alice-", "web"]
 
         configure(api, public_read=True)
         public = Browser(api)
@@ -209,8 +209,8 @@ async def test_restricted_token_shows_its_restrictions() -> None:
 async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
     async with open_api() as api:
         old = Token(id="old", token_hash=hash_secret("s"), username="web", scope=(Scope.READ,), domains=("a.*", "b/"))
-        await api.world.storage.put("tokens/web/old", token_to_storage_record(old), expected=0)
-        await api.world.reconciler.resync()
+        await api.harness.storage.put("tokens/web/old", token_to_storage_record(old), expected=0)
+        await api.harness.reconciler.resync()
         admin = await administrator(api)
         page = await admin.get("tokens")
         assert "Can still read all certificates of its owner" in page.text
@@ -220,7 +220,7 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
         done = await admin.submit(await admin.open_confirmation(page, "token-limit"))
         assert "can now read only" in (await admin.follow(done)).said
         assert "token-limit" not in (await admin.get("tokens")).body
-        await api.world.reconciler.resync()
+        await api.harness.reconciler.resync()
         assert api.services.access.tokens.get_token("old") == attrs.evolve(
             old, limits_reading=True, stored_provenance=old.provenance
         )

@@ -27,7 +27,7 @@ async def test_filters_match_what_the_columns_show() -> None:
     async with open_api() as api, audited(api):
         api.token(Scope.UPDATE, purpose="deploy job")
         for fields in ENTRIES:
-            plant_entry(api.world.audit, owner="alice", **fields)
+            plant_entry(api.harness.audit, owner="alice", **fields)
         await api.settle()
         for actor, count in (
             ("BEN", 1),
@@ -58,7 +58,7 @@ async def test_request_without_response_from_the_leader_is_not_shown_as_failed()
     lost_response = f"'node2' stopped being the leader before it responded. {OUTCOME_UNKNOWN_ADVICE}"
     async with open_api() as api, audited(api):
         for actor, error in (("oidc anna", lost_response), ("oidc ben", "storage is sealed")):
-            api.world.audit.record_action(actor=actor, action="token.rotate", subject=None, status=503, error=error)
+            api.harness.audit.record_action(actor=actor, action="token.rotate", subject=None, status=503, error=error)
         results = {entry["actor_name"]: entry["result"] for entry in await entries(api)}
         assert results == {"anna": "Unknown", "ben": "Failed"}
 
@@ -70,7 +70,7 @@ async def test_history_page_and_export_follow_a_rename() -> None:
             ("certificate.request", "alice/new-2", ""),
             ("certificate.rename", "alice/new", "before alice/old"),
         ):
-            plant_entry(api.world.audit, action=action, object=key, detail=detail, status=200)
+            plant_entry(api.harness.audit, action=action, object=key, detail=detail, status=200)
         admin = await administrator(api)
         assert len((await admin.get("audit?history=alice/new")).root.one("tbody").all("tr")) == 2
         *rows, _verification = csv.DictReader(io.StringIO((await admin.get("audit-csv?history=alice/new")).body))
@@ -79,7 +79,7 @@ async def test_history_page_and_export_follow_a_rename() -> None:
 
 async def test_export_link_keeps_the_exact_period_of_the_page() -> None:
     async with open_api() as api, audited(api):
-        api.world.audit.record_action(action="token.create", subject=None, actor="system")
+        api.harness.audit.record_action(action="token.create", subject=None, actor="system")
         admin = await administrator(api)
         for period in ("since=2100-01-01T00:00:00Z&until=", "since=&until=2000-01-01T00:00:00Z"):
             page = await admin.get(f"audit?{period}")

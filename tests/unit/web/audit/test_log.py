@@ -83,7 +83,7 @@ def test_detail_shows_api_fields_as_words_but_keeps_values_and_configuration_key
 async def test_unreadable_entries_are_not_reported_as_missing() -> None:
     async with open_api() as api:
         admin = await administrator(api)
-        api.world.storage.down = StorageUnavailable("it is sealed")
+        api.harness.storage.down = StorageUnavailable("it is sealed")
         for query in ("", "?q=example"):
             shown = (await admin.get(f"audit{query}")).text
             assert ("it is sealed" in shown, "No entries" in shown, "No matching" in shown) == (True, False, False)
@@ -232,7 +232,7 @@ async def test_title_says_whether_a_receiver_or_team_was_created_or_edited() -> 
 async def test_entry_of_a_predecessor_does_not_link_to_its_successor() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
-        [current] = api.world.state.certificates.records()
+        [current] = api.harness.state.certificates.records()
         for subject in (replace(current.ref, uid="predecessor"), current.ref):
             api.services.audit.record_action(action="certificate.update", subject=subject, actor="API key")
         page = await (await administrator(api)).get("audit?action=certificate.update")

@@ -22,7 +22,7 @@ async def test_owner_cancels_a_running_order(exists):
         certificates = api.services.certificates.actions
         if exists:
             await certificates.request(ALICE, certificate_params())
-        api.world.ca._before = hang_in_validation
+        api.harness.ca._before = hang_in_validation
         begin = certificates.begin_update if exists else certificates.begin_request
         await begin(ALICE, certificate_params(san="www.example.com"))
         alice = await owner(api)
@@ -30,4 +30,4 @@ async def test_owner_cancels_a_running_order(exists):
         page = await alice.get((await alice.submit(form)).goes_to)
         assert "The order has been cancelled" in page.text
         assert "Cancel order" not in page.text
-        assert not api.world.jobs.running_keys()
+        assert not api.harness.jobs.running_keys()

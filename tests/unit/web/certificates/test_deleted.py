@@ -60,7 +60,7 @@ async def test_deleted_certificate_page_reports_storage_outage() -> None:
     async with open_with_certificate() as (api, _):
         admin = await administrator(api)
         await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
-        api.world.storage.down = StorageUnavailable("Vault is sealed")
+        api.harness.storage.down = StorageUnavailable("Vault is sealed")
         page = await admin.get(f"certificate?{EXAMPLE_QUERY}")
         assert "whether this certificate can be restored" in page.said
         assert "Vault is sealed" in page.said

@@ -47,7 +47,7 @@ def attempt(outcome: str, *steps: str, ago: float = 5, **facts: Any) -> dict[str
 
 
 def record_attempts(api: Api, key: str, *attempts: dict[str, Any]) -> None:
-    api.world.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
+    api.harness.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
 
 
 def steps(page: Page) -> list[tuple[str, str]]:
@@ -59,11 +59,11 @@ def steps(page: Page) -> list[tuple[str, str]]:
 async def test_url_in_ca_error_is_a_link() -> None:
     link = f"https://ca.test/unpause?jwt={'x' * 600}"
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         renewal_state = RenewalState(
             leaf=CERTIFICATE.fingerprint, failures=1, error=f"<b> is paused. Please visit: {link}", cause="paused"
         )
-        api.world.state.renewals.put(CERTIFICATE.id.key, renewal_state)
+        api.harness.state.renewals.put(CERTIFICATE.id.key, renewal_state)
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert page.root.one("a", href=link)["rel"] == "noopener noreferrer"
         assert "<b> is paused" in page.root.text
@@ -71,11 +71,11 @@ async def test_url_in_ca_error_is_a_link() -> None:
 
 async def test_page_shows_status_renewal_time_and_reason() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         ari = AriRenewalWindow(
             start=NOW + timedelta(days=2), end=NOW + timedelta(days=3), explanation="https://ca.test/why"
         )
-        api.world.state.renewals.put(CERTIFICATE.id.key, RenewalState(leaf=CERTIFICATE.fingerprint, ari=ari))
+        api.harness.state.renewals.put(CERTIFICATE.id.key, RenewalState(leaf=CERTIFICATE.fingerprint, ari=ari))
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert page.root.one("h1").text.startswith("web")
         renewal = page.id("renewal")
@@ -90,11 +90,11 @@ async def test_page_shows_status_renewal_time_and_reason() -> None:
 
 async def test_non_http_explanation_url_is_not_a_link() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         ari = AriRenewalWindow(
             start=NOW + timedelta(days=2), end=NOW + timedelta(days=3), explanation="javascript:alert(1)"
         )
-        api.world.state.renewals.put(CERTIFICATE.id.key, RenewalState(leaf=CERTIFICATE.fingerprint, ari=ari))
+        api.harness.state.renewals.put(CERTIFICATE.id.key, RenewalState(leaf=CERTIFICATE.fingerprint, ari=ari))
         page = await (await administrator(api)).get("certificate?owner=alice&name=web")
         assert "javascript:alert(1)" in page.id("renewal").text
         assert not [link for link in page.root.all("a") if link["href"].startswith("javascript")]
@@ -102,7 +102,7 @@ async def test_non_http_explanation_url_is_not_a_link() -> None:
 
 async def test_attempts_show_steps_dns_records_and_ca_error() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(certificate("www.example", issuer="test", name="web"))
+        api.harness.state.publish_certificate(certificate("www.example", issuer="test", name="web"))
         failed = attempt("failed", "ordered", error="it was not seen", problem="dns: NXDOMAIN", records=[RECORD])
         done = attempt("issued", "ordered", "finalized", "issued", "stored", ago=9000)
         record_attempts(api, CERTIFICATE.id.key, failed, done)
@@ -125,7 +125,7 @@ async def test_each_step_of_an_order_shows_its_own_duration() -> None:
     for step, seconds in zip(order["steps"], (0, 40, 45, 45), strict=True):
         step["at"] = format_rfc3339(NOW - timedelta(minutes=5) + timedelta(seconds=seconds))
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         record_attempts(api, CERTIFICATE.id.key, order)
         page = await (await administrator(api)).get("certificate?owner=alice&name=web&tab=history")
         labels = [label for label, _ in steps(page)[:4]]
@@ -142,7 +142,7 @@ async def test_history_marks_a_version_that_has_the_same_certificate() -> None:
 
 async def test_running_order_shows_steps_and_hides_renew_button() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         record_attempts(api, CERTIFICATE.id.key, attempt("running", "ordered", "challenge presented"))
         page = await (await owner(api)).get("certificate?owner=alice&name=web")
         assert steps(page)[2] == ("validated", "now")
@@ -165,7 +165,7 @@ async def test_pending_request_page_becomes_certificate_page() -> None:
         again = "certificate-request?owner=alice&domain=example.com&issuer=test&replaces=alice%2Ftest%2Fexample.com"
         assert page.root.all("a", class_="button", href=again)
         assert (await alice.json(address)).json["attempts"][0]["error"] == "no such zone"
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         page = await alice.get(address)
         assert page.id("certificate-page").all(id="chain")
         assert (await (await owner(api, username="bob")).get(address)).status == 404
@@ -173,14 +173,14 @@ async def test_pending_request_page_becomes_certificate_page() -> None:
 
 async def test_flash_message_is_replaced_by_the_result() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         admin, address = await administrator(api), "certificate?owner=alice&name=web&said=renewing"
         record_attempts(api, CERTIFICATE.id.key, attempt("running", "ordered"))
         assert "The renewal has started" in (await admin.get(address)).id("flash").text
         record_attempts(api, CERTIFICATE.id.key, attempt("issued", "ordered"))
         assert (await admin.get(address)).id("flash").text == "The new certificate has been issued."
         renewal_state = RenewalState(leaf=CERTIFICATE.fingerprint, failures=2, error="no such zone", cause="dns")
-        api.world.state.renewals.put(CERTIFICATE.id.key, renewal_state)
+        api.harness.state.renewals.put(CERTIFICATE.id.key, renewal_state)
         record_attempts(api, CERTIFICATE.id.key, attempt("failed", "ordered", error="no such zone"))
         page = await admin.get(address)
         assert page.id("flash").text == ""
@@ -194,7 +194,7 @@ async def test_failed_request_is_retried_with_all_parameters() -> None:
     async with open_api(before=refuse) as api:
         request_body = {"san": "www.example.com,b.example.com", "key_type": "RSA3072", "labels": "env=prod"}
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.request(ALICE, certificate_params(name="shop", **request_body))
+            await api.harness.certificates.request(ALICE, certificate_params(name="shop", **request_body))
         alice = await owner(api)
         for address in ("certificate?owner=alice&name=shop", ""):
             page = await alice.get(address)
@@ -238,14 +238,14 @@ async def test_only_failed_requests_can_be_dismissed() -> None:
         page = await alice.follow(await alice.submit(home.form("certificate-dismiss")))
         assert "has been dismissed" in page.said
         assert "alert needs attention" not in page.text
-        assert api.world.certificates.list(ALL_CERTIFICATES) == []
-        await api.world.certificates.request(ALICE, certificate_params())
+        assert api.harness.certificates.list(ALL_CERTIFICATES) == []
+        await api.harness.certificates.request(ALICE, certificate_params())
         assert (await alice.post("certificate-dismiss", fields | token)).status == 409
 
 
 async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
         admin, address = await administrator(api), "certificate?owner=alice&issuer=test&domain=example.com"
         page = await admin.get(address)
         assert stored.certificate.serial in (await admin.get(f"{address}&tab=history")).id("versions").text
@@ -255,7 +255,7 @@ async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> No
         assert found["chain"][0]["fingerprint"]
         assert "PRIVATE KEY" not in json.dumps(found)
         assert "BEGIN" not in page.body
-        api.world.storage.down = StorageUnavailable("sealed")
+        api.harness.storage.down = StorageUnavailable("sealed")
         page = await admin.get(address)
         assert page.status == 200
         assert "read from storage. sealed" in page.said
@@ -265,15 +265,15 @@ async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> No
 
 async def test_manually_deleted_secret_is_not_reported_as_unreadable() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
-        await api.world.storage.purge("certificates/alice/test/example.com")
+        await api.harness.certificates.request(ALICE, certificate_params())
+        await api.harness.storage.purge("certificates/alice/test/example.com")
         page = await (await administrator(api)).get("certificate?owner=alice&issuer=test&domain=example.com")
         assert "no longer in storage. Its secret was deleted directly in storage" in page.said
 
 
 async def test_page_shows_host_reports_and_fetches() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         served = ServedCertificateProbe(ok=False, why="shows another one")
         old = InstalledCertificate(name="web", fingerprint="another", check="web-1:443", served=served)
         api.services.activity.reports.accept_report(
@@ -299,7 +299,7 @@ async def test_page_shows_host_reports_and_fetches() -> None:
         ):
             assert words in text
         assert "before the last renewal" not in text
-        api.world.state.publish_certificate(
+        api.harness.state.publish_certificate(
             replace(CERTIFICATE, issued_at=to_unix_milliseconds(NOW + timedelta(hours=1)))
         )
         text = (await admin.get("certificate?owner=alice&name=web&tab=deployments")).id("certificate-page").text
@@ -309,7 +309,7 @@ async def test_page_shows_host_reports_and_fetches() -> None:
 async def test_other_certificate_of_acme_client_is_not_outdated() -> None:
     async with open_api() as api:
         until = to_unix_milliseconds(NOW + timedelta(days=9))
-        api.world.state.publish_certificate(replace(CERTIFICATE, acme_account="certbot", others=f"a1:1:{until}"))
+        api.harness.state.publish_certificate(replace(CERTIFICATE, acme_account="certbot", others=f"a1:1:{until}"))
         served = ServedCertificateProbe(ok=False, why="shows another one", serial="a1")
         theirs = InstalledCertificate(name="web", fingerprint="another", serial="a1", check="web-1:443", served=served)
         api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(theirs,)))
@@ -322,7 +322,7 @@ async def test_other_certificate_of_acme_client_is_not_outdated() -> None:
 
 async def test_buttons_match_permissions() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         address = "certificate?owner=alice&name=web"
         for browser, offered in (
             (await administrator(api), {"update", "revoke", "delete", "file"}),
@@ -342,7 +342,7 @@ async def test_buttons_match_permissions() -> None:
 
 async def test_other_owners_certificate_is_not_found() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         bob = await owner(api, username="bob")
         for address in ("certificate?owner=alice&name=web", "certificate?owner=alice&name=nothing"):
             for response in (await bob.get(address), await bob.json(address)):
@@ -354,7 +354,7 @@ async def test_other_owners_certificate_is_not_found() -> None:
 
 async def test_public_mode_shows_certificate_read_only() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(public_read=True)))
         page = await Browser(api).get("certificate?owner=alice&name=web")
@@ -366,7 +366,7 @@ async def test_public_mode_shows_certificate_read_only() -> None:
 async def test_record_written_by_another_program_is_shown() -> None:
     async with open_api() as api:
         odd = Certificate(domain="odd", issuer="gone", owner="alice", expires="soon", labels="=,", san=",,")
-        api.world.state.publish_certificate(odd)
+        api.harness.state.publish_certificate(odd)
         record_attempts(
             api, odd.id.key, {"began": "?", "outcome": "new", "steps": [{}], "records": [{"name": "a", "value": "b"}]}
         )
@@ -377,7 +377,7 @@ async def test_record_written_by_another_program_is_shown() -> None:
 
 async def test_deployments_are_paginated_also_with_a_url_without_tab():
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.harness.state.publish_certificate(CERTIFICATE)
         installed = (InstalledCertificate(name="web", fingerprint=CERTIFICATE.fingerprint),)
         for number in range(51):
             api.services.activity.reports.accept_report(

@@ -28,7 +28,7 @@ async def downloads(api: Api) -> list[tuple[str, str, int]]:
 
 async def test_pem_is_the_leaf_its_chain_or_both() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
         reader = await owner(api, Scope.READ)
         found = {
             part: await reader.get(f"certificate-file?{QUERY}&part={part}") for part in ("leaf", "chain", "fullchain")
@@ -51,7 +51,7 @@ async def test_pem_is_the_leaf_its_chain_or_both() -> None:
 
 async def test_owner_downloads_private_key_and_it_is_audited() -> None:
     async with open_audited() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
         response = await alice.submit((await alice.get(PAGE)).form("certificate-key"))
         assert response.body == stored.private_key
@@ -66,7 +66,7 @@ async def test_owner_downloads_private_key_and_it_is_audited() -> None:
 
 async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
     async with open_audited() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
         form = (await alice.get(f"certificate-pkcs12?{QUERY}")).form("certificate-pkcs12")
         refused = await alice.submit(form, password="")
@@ -84,7 +84,7 @@ async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
 
 async def test_nobody_else_gets_the_private_key() -> None:
     async with open_audited() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
         form = (await alice.get(PAGE)).form("certificate-key")
 
@@ -108,7 +108,7 @@ async def test_nobody_else_gets_the_private_key() -> None:
 
 async def test_host_generated_key_is_not_offered() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         alice = await owner(api)
         page = await alice.get(PAGE)
         assert not page.has_form("certificate-key")
@@ -123,7 +123,7 @@ async def test_host_generated_key_is_not_offered() -> None:
 
 async def test_download_in_a_browser_is_a_manual_copy() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
         browser = await administrator(api)
         assert "Download new files after each renewal" in (await browser.get(PAGE)).root.text
         for program in ("Mozilla/5.0 (X11)", "curl/8.5.0"):

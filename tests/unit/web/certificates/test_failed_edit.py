@@ -31,16 +31,16 @@ async def refuse(_step):
 )
 async def test_form_ends_the_alert(monkeypatch, address, form):
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, certificate_params())
-        monkeypatch.setattr(api.world.ca, "_before", refuse)
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
+        monkeypatch.setattr(api.harness.ca, "_before", refuse)
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.update(ALICE, certificate_params(san="wwww.example.com"))
+            await api.harness.certificates.update(ALICE, certificate_params(san="wwww.example.com"))
         alice = await owner(api)
         assert "The edit was not applied" in (await alice.get()).root.text
         await alice.submit((await alice.get(address)).form(form))
         assert "Request failed" not in (await alice.get()).root.text
         assert not (await alice.get(f"certificate?{QUERY}")).has_form("certificate-dismiss")
-        assert await api.world.certificates.get(stored.certificate.id) == stored
+        assert await api.harness.certificates.get(stored.certificate.id) == stored
 
 
 async def test_commands_end_the_alert_but_an_unrelated_edit_does_not(tmp_path, monkeypatch):
@@ -48,7 +48,7 @@ async def test_commands_end_the_alert_but_an_unrelated_edit_does_not(tmp_path, m
     with capture_logs():
         async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
             cli = Cli(scene, server.url)
-            monkeypatch.setattr(scene.world.ca, "_before", refuse)
+            monkeypatch.setattr(scene.harness.ca, "_before", refuse)
             for correction in ("alert dismiss {id}", f"{update} --domain {DOMAIN}", f"{update} --remove-domain {TYPO}"):
                 await cli.run(f"{update} --add-domain {TYPO}", expect=1)
                 await cli.run(f"{update} --add-label run={len(correction)}")
@@ -63,7 +63,7 @@ async def test_commands_end_the_alert_but_an_unrelated_edit_does_not(tmp_path, m
 
 async def test_audit_detail_names_the_default_key_type():
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         details = []
-        await api.world.certificates.update(ALICE, certificate_params(key_type="ec384"), on_changes=details.append)
+        await api.harness.certificates.update(ALICE, certificate_params(key_type="ec384"), on_changes=details.append)
         assert "key type: ec256" in details[0]

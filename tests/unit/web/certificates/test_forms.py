@@ -40,7 +40,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         assert "No new certificate is needed" in page.said
         assert (await alice.submit(form, labels="env=prod")).goes_to == f"certificate?{EXAMPLE_QUERY}&said=changed"
         assert api.services.certificates.actions.get_metadata(EXAMPLE).labels == "env=prod"
-        assert len(api.world.ca.placed) == 1
+        assert len(api.harness.ca.placed) == 1
 
         form = await form_on(alice, "certificate-update")
         changed = form.with_({"san": "shop.example.com", "profile": "other", "revoke": "on", "reason": "keyCompromise"})
@@ -50,7 +50,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         assert (await alice.post("certificate-update", changed)).goes_to.endswith("said=changing")
         await api.settle()
         assert api.services.certificates.actions.get_metadata(EXAMPLE).san == "shop.example.com"
-        assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
+        assert api.harness.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
 async def test_form_input_survives_session_expiry() -> None:
@@ -58,7 +58,7 @@ async def test_form_input_survives_session_expiry() -> None:
         alice, anna = await owner(api), await administrator(api)
         request_body = {"san": "www.example.com\nshop.example.com", "labels": "env=prod"}
         new = {"username": "bob", "purpose": "b\u00fcro", "scope": ("read", "update"), "duration": "7d"}
-        ((token, _),) = api.world.state.tokens.items()
+        ((token, _),) = api.harness.state.tokens.items()
         for browser, address, query, typed in (
             (alice, "certificate-update", EXAMPLE_QUERY, request_body),
             (anna, "token-create", "", new),
@@ -134,7 +134,7 @@ async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> 
         assert (await alice.submit(form)).status == 400
         done = await alice.submit(form, typed="example.com")
         assert done.goes_to == f"{history}&said=earlier-revoked"
-        assert api.world.ca.revoked == [(first.cert, RevocationReason.superseded)]
+        assert api.harness.ca.revoked == [(first.cert, RevocationReason.superseded)]
         page = await alice.get(history)
         assert "Revoked" in page.id("versions").text
         assert "Revoke earlier versions" not in page.text
@@ -161,11 +161,11 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         error_page = await alice.submit(form, reason="keyCompromise", confirm="example.org")
         assert (error_page.status, list(error_page.wrong())) == (400, ["confirm"])
         assert error_page.form("certificate-revoke").values["reason"] == "keyCompromise"
-        assert api.world.ca.revoked == []
+        assert api.harness.ca.revoked == []
         done = await alice.submit(form, reason="keyCompromise", confirm="example.com")
         assert done.goes_to == "certificates?said=deleting"
         await api.settle()
-        assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
+        assert api.harness.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
         assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
 
 
@@ -181,7 +181,7 @@ async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
             done = await admin.submit(form, **change)
             assert done.goes_to.startswith("certificates?said=deleting" if revoked else "certificates?said=deleted+")
             await api.settle()
-            assert [reason for _, reason in api.world.ca.revoked] == revoked
+            assert [reason for _, reason in api.harness.ca.revoked] == revoked
             assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
             (version,) = await api.services.certificates.actions.list_versions(EXAMPLE)
             assert (version.deleted, version.destroyed) == (not revoked, bool(revoked))
@@ -204,12 +204,12 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
             assert (await Browser(api).post(post, values)).status == 401
         await api.settle()
         assert await api.services.certificates.actions.get(EXAMPLE) == first
-        assert (len(api.world.ca.placed), api.world.ca.revoked) == (1, [])
+        assert (len(api.harness.ca.placed), api.harness.ca.revoked) == (1, [])
 
 
 async def test_forms_keep_input_when_there_is_no_leader() -> None:
     async with open_with_certificate() as (api, _):
-        admin, cluster = await administrator(api), api.world.cluster
+        admin, cluster = await administrator(api), api.harness.cluster
         forms = {page: await form_on(admin, page) for page in PAGES}
         assert isinstance(cluster, Follower)
         cluster.leading = False

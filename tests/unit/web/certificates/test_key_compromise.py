@@ -56,7 +56,7 @@ async def test_the_rate_limit_is_shown_in_minutes_and_does_not_block_a_key_repla
         )
         assert await send(api, "PUT", api.token(), csr=leaked, days=30) == 400
         assert await send(api, "PUT", api.token(), csr=csr_for("example.com")) == 200
-        assert len(api.world.ca.revoked) == 1
+        assert len(api.harness.ca.revoked) == 1
         assert "Revoked" in (await browser.get(f"certificate?{QUERY}&tab=history")).id("versions").text
         assert await send(api, "PUT", api.token(), csr=csr_for("example.com")) == 429, "the emergency is over"
         assert "certificate.replace_key" in {entry["action"] for entry in await entries(api)}
@@ -93,7 +93,7 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
         assert await replace(api.token(), end_tokens=["t"]) == 400
         assert await replace(api.token(), reason="certificateHold") == 400
         with monkeypatch.context() as older:
-            older.setattr(api.world.cluster, "get_data_format", lambda: formats.KEY_REPLACEMENTS - 1)
+            older.setattr(api.harness.cluster, "get_data_format", lambda: formats.KEY_REPLACEMENTS - 1)
             assert await replace(api.token(), reason="superseded") == 409
         assert api.services.operations.list_operations() == []
 
@@ -151,7 +151,7 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
         await admin.submit(form, reason="cessationOfOperation", confirm="example.com", end_tokens=shared.id)
         await api.settle()
         left = {token.id for token in api.services.access.tokens.list_tokens()}
-        assert (shared.id in left, reading.id in left, len(api.world.ca.revoked)) == (False, True, 1)
+        assert (shared.id in left, reading.id in left, len(api.harness.ca.revoked)) == (False, True, 1)
 
 
 @pytest.mark.parametrize("interface", ["api", "ui"])
@@ -214,4 +214,4 @@ async def test_a_lock_out_revokes_a_deleted_certificate_and_names_those_that_no_
             ("alice/test/example.com", True)
         ]
         assert result["not_revoked"] == ["alice/test/hidden.example.com"]
-        assert len(api.world.ca.revoked) == 1
+        assert len(api.harness.ca.revoked) == 1

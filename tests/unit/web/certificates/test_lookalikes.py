@@ -32,13 +32,13 @@ async def test_new_lookalike_is_refused_and_existing_ones_stay_separate() -> Non
         form = (await alice.get("certificate-request")).form("certificate-request")
         typed = await alice.submit(form, domain="a.example", issuer="test", name="WEB")
         assert list(typed.wrong()) == ["name"]
-        assert len(api.world.ca.placed) == 1
+        assert len(api.harness.ca.placed) == 1
 
         # A lookalike that an earlier release accepted.
-        await api.world.storage.put(
+        await api.harness.storage.put(
             "certificates/alice/web ", stored_certificate_to_json(first) | {"name": "web "}, expected=0
         )
-        await api.world.reconciler.resync()
+        await api.harness.reconciler.resync()
         api.token()  # which is in memory only
         listed = await (await api.client.get(f"{PATH}/metadata", headers=caller)).get_json()
         assert {one["name"]: one["lookalikes"] for one in listed} == {"web": ["web "], "web ": ["web"]}

@@ -62,7 +62,7 @@ async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:
         again = page.form(REQUEST)
         assert again.values["csr"] == CSR.strip()
         assert again.values["labels"] == "env=prod"
-        assert api.world.ca.placed == []
+        assert api.harness.ca.placed == []
         assert (await alice.submit(again)).status == 303
         await trio.testing.wait_all_tasks_blocked()
         (stored,) = api.services.certificates.actions.list(CertificateAccessFilter("alice"))

@@ -11,7 +11,7 @@ PAGE = "certificate?owner=alice&name=shop"
 
 async def test_confirmation_applies_only_to_the_impact_that_was_shown():
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, shop_params())
+        await api.harness.certificates.request(ALICE, shop_params())
         installed = InstalledCertificate(
             name="shop", issuer="test", domain="example.com", fingerprint="f", extra_names="api.example.com"
         )
@@ -23,19 +23,19 @@ async def test_confirmation_applies_only_to_the_impact_that_was_shown():
         assert "web9" in page.text
         assert "not valid for api.example.com" in page.text
 
-        reconfigure(api.world, "test", ca_dir_url=STAGING_URL)
+        reconfigure(api.harness, "test", ca_dir_url=STAGING_URL)
         page = await browser.submit(page.form("certificate-renew"))
         assert "staging CA" in page.text
-        assert len(api.world.ca.placed) == 1
+        assert len(api.harness.ca.placed) == 1
         await browser.submit(page.form("certificate-renew"))
         await api.settle()
-        assert api.world.state.certificates.get(SHOP.key).renewal_count == 1
+        assert api.harness.state.certificates.get(SHOP.key).renewal_count == 1
 
 
 async def test_refused_certificate_can_be_retried_or_accepted():
     async with open_api(ca=FaultyCa()) as api:
-        await api.world.certificates.request(ALICE, shop_params())
-        api.world.ca.fault = "no chain"
+        await api.harness.certificates.request(ALICE, shop_params())
+        api.harness.ca.fault = "no chain"
         browser = await owner(api)
         renew_now = (await browser.get(PAGE)).form("certificate-renew")
         await browser.submit(renew_now)
@@ -46,13 +46,13 @@ async def test_refused_certificate_can_be_retried_or_accepted():
         for form, orders, renewals in ((retry, 3, 0), (accept, 4, 1)):
             await browser.submit(form)
             await api.settle()
-            assert len(api.world.ca.placed) == orders
-            assert api.world.state.certificates.get(SHOP.key).renewal_count == renewals
+            assert len(api.harness.ca.placed) == orders
+            assert api.harness.state.certificates.get(SHOP.key).renewal_count == renewals
 
 
 async def test_page_warns_about_a_version_without_a_chain():
     async with open_api(ca=FaultyCa()) as api:
-        api.world.ca.fault = "no chain"
-        await api.world.certificates.request(ALICE, shop_params())
+        api.harness.ca.fault = "no chain"
+        await api.harness.certificates.request(ALICE, shop_params())
         browser = await owner(api)
         assert "because the chain is incomplete" in (await browser.get(PAGE)).text

@@ -66,7 +66,7 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
 async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> None:
     async with open_api() as api:
         finance = attrs.evolve(ALICE, username="finance")
-        await api.world.certificates.request(
+        await api.harness.certificates.request(
             finance, certificate_params(domain="*.example.com", san="example.com", dns_challenge="auto")
         )
         admin = await administrator(api)
@@ -142,7 +142,7 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept() -> None:
         }
         page = await send(alice, issuer="")
         assert list(page.wrong()) == ["issuer"]
-        assert api.world.ca.placed == []
+        assert api.harness.ca.placed == []
 
 
 async def test_names_and_issuers_outside_token_restrictions_are_field_errors() -> None:
@@ -191,7 +191,7 @@ async def test_preflight_on_a_follower_has_no_note_about_the_leader() -> None:
     cluster = Follower()
     cluster.leading = True
     async with open_api(cluster=cluster) as api:
-        object.__setattr__(api.services, "preflight", preflight(api.world, memory_dns(MemoryLookup({}))))
+        object.__setattr__(api.services, "preflight", preflight(api.harness, memory_dns(MemoryLookup({}))))
         admin = await administrator(api)
         form = (await admin.get(FORM)).form(FORM)
         cluster.leading = False
@@ -211,7 +211,7 @@ async def test_request_requires_scope_ownership_and_csrf_token() -> None:
             assert (await alice.post(address, {**values, "owner": "bob"})).status == 404
             assert (await alice.post(address, {**values, "form_token": ""})).status == 403
             assert (await Browser(api).post(address, values)).status == 401
-        assert api.world.ca.placed == []
+        assert api.harness.ca.placed == []
 
 
 async def token_of(browser: Browser) -> str:
@@ -223,7 +223,7 @@ async def token_of(browser: Browser) -> str:
 async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
     async with open_api() as api:
         api.token(username="alice")
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
         form = (await admin.get(FORM)).form(FORM)
         typed = {"owner": "alcie", "domain": "example.com", "issuer": "test"}
@@ -239,9 +239,9 @@ async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
 
 async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None:
     async with open_api() as api:
-        api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
+        api.harness.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
         dns = memory_dns(MemoryLookup({"example.com CAA": ['0 issue "other.test"'], "example.com A": ["192.0.2.1"]}))
-        object.__setattr__(api.services, "preflight", preflight(api.world, dns))
+        object.__setattr__(api.services, "preflight", preflight(api.harness, dns))
         alice = await owner(api)
         form = (await alice.get(FORM)).form(FORM)
         page = await alice.post("certificate-check", form.with_({"domain": "example.com", "issuer": "test"}))
@@ -268,9 +268,9 @@ async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None
 
 async def test_issuer_choices_show_status_in_html_and_json() -> None:
     async with open_api(fallback={"other": MemoryCa()}) as api:
-        api.world.ca.said = IssuerMetadata(profiles={"shortlived": "six days"})
-        api.world.issuer_health.record_check("test", None)
-        api.world.issuer_health.record_check("bare", StorageUnavailable("the account can't be read"))
+        api.harness.ca.said = IssuerMetadata(profiles={"shortlived": "six days"})
+        api.harness.issuer_health.record_check("test", None)
+        api.harness.issuer_health.record_check("bare", StorageUnavailable("the account can't be read"))
         pause_new_orders(api.services.limits.budgets, "other", 3600)
         alice = await owner(api)
         page = await alice.get(FORM)
@@ -316,7 +316,7 @@ async def test_form_input_is_restored_after_login() -> None:
         assert outdated.status == 403
         page = await alice.get(outdated.root.one("a", class_="primary")["href"])
         assert {name: page.form(FORM).values[name] for name in typed} == typed
-        assert api.world.ca.placed == []
+        assert api.harness.ca.placed == []
 
 
 @pytest.mark.parametrize(
@@ -337,7 +337,7 @@ async def test_wildcard_selects_its_dns_provider(monkeypatch, domain, providers,
 
     monkeypatch.setattr(RequestChoiceService, "list_choices", with_providers)
     async with open_api() as api:
-        api.world.state.publish_certificate(certificate("www.known.example", issuer="test", dns_challenge="rfc2136"))
+        api.harness.state.publish_certificate(certificate("www.known.example", issuer="test", dns_challenge="rfc2136"))
         page = await send(await owner(api), domain=domain)
         await api.settle()
         if selected is None:
@@ -360,7 +360,7 @@ async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
         assert "Client certificates need a private CA" in (await alice.get(FORM)).id("client-issuers").text
         assert (await send(alice, usage="client")).status == 400
 
-        add_private_ca(api.world.base, "private", ClientRoleEngine(), built_in=built_in)
+        add_private_ca(api.harness.base, "private", ClientRoleEngine(), built_in=built_in)
         page = await alice.get(FORM)
         assert "private" not in page.id("in-issuer").text
         assert page.form(FORM).values["usage"] == "server"
@@ -369,7 +369,7 @@ async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
         assert sent.goes_to == "certificate?owner=alice&issuer=private&domain=worker&usage=client&said=requested"
         sent = await send(alice, usage="client", domain="spiffe://example.com/payments/worker")
         assert sent.goes_to == "certificate?owner=alice&name=example.com-payments-worker&usage=client&said=requested"
-        assert api.world.ca.placed == []
+        assert api.harness.ca.placed == []
 
 
 async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_and_dismissed() -> None:
@@ -377,7 +377,7 @@ async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_an
         certificate_id = CertificateId("alice", "test", "spiffe://example.com/worker")
         with (
             pytest.raises(InvalidRequest),
-            api.world.services.activity.attempts.record_attempt(certificate_id, "requested"),
+            api.harness.services.activity.attempts.record_attempt(certificate_id, "requested"),
         ):
             raise InvalidRequest("contains a slash", "domain")
         alice = await owner(api)
@@ -389,7 +389,7 @@ async def test_preflight_names_the_zone_without_credentials_and_links_administra
     async with open_api() as api:
         dns = memory_dns(MemoryLookup({}))
         api.services.issuers._dns_solver = dns.create_solver
-        object.__setattr__(api.services, "preflight", preflight(api.world, dns))
+        object.__setattr__(api.services, "preflight", preflight(api.harness, dns))
         await api.client.put("/api/v1/issuers/lab", json={"ca_dir_url": "https://ca.test/lab"}, headers=ADMIN)
         typed = {"owner": "alice", "domain": "*.example.com", "issuer": "lab"}
         for browser, is_admin in ((await administrator(api), True), (await owner(api), False)):

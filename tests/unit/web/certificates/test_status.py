@@ -46,7 +46,7 @@ async def break_dns_credentials(scene: Scene) -> None:
 
 def publish_dns_certificate(scene: Scene, *, remaining_days: int) -> None:
     expires = format_go_time(NOW + timedelta(days=remaining_days))
-    scene.world.state.publish_certificate(
+    scene.harness.state.publish_certificate(
         replace(scene.certificate, dns_challenge="auto", http_challenge="", expires=expires)
     )
 
@@ -58,7 +58,7 @@ def record_dns_test(scene: Scene, error: str) -> None:
 
 def fail_renewal(scene: Scene, cause: str = "credentials") -> None:
     failure = RenewalState(leaf=scene.certificate.fingerprint, failures=3, error="bad key", cause=cause, retry_at=NOW)
-    scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+    scene.harness.state.publish_renewal_state(scene.certificate.key, failure)
 
 
 async def test_main_button_fixes_the_cause_if_the_viewer_may(tmp_path):
@@ -165,7 +165,7 @@ async def test_renewal_of_an_exposed_key_is_offered_only_while_it_can_work(
     tmp_path, monkeypatch, cause, remaining_days
 ):
     async with open_scene(tmp_path) as scene:
-        monkeypatch.setattr(type(scene.world.state), "is_key_disclosed", lambda *_: True)
+        monkeypatch.setattr(type(scene.harness.state), "is_key_disclosed", lambda *_: True)
         await break_dns_credentials(scene)
         publish_dns_certificate(scene, remaining_days=remaining_days)
         fail_renewal(scene, cause)
@@ -177,7 +177,7 @@ async def test_renewal_of_an_exposed_key_is_offered_only_while_it_can_work(
 
 async def test_exposed_key_without_dns_credentials_leads_to_their_setup(tmp_path, monkeypatch):
     async with open_scene(tmp_path) as scene:
-        monkeypatch.setattr(type(scene.world.state), "is_key_disclosed", lambda *_: True)
+        monkeypatch.setattr(type(scene.harness.state), "is_key_disclosed", lambda *_: True)
         publish_dns_certificate(scene, remaining_days=30)
         assert await list_offers_for_exposed_key(scene) == (["Replace key…"], "Replace key…", [])
         fail_renewal(scene, "timeout")

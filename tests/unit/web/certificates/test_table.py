@@ -32,7 +32,7 @@ MANY = (
 
 def publish_certificates(api: Api, *certificates: Certificate) -> None:
     for record in certificates:
-        api.world.state.publish_certificate(record)
+        api.harness.state.publish_certificate(record)
 
 
 def titles(page: Page) -> list[str]:
@@ -253,7 +253,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
     failing = certificate("failing.example", issuer="test", age=10, fingerprint="new")
     async with open_api() as api:
         publish_certificates(api, valid, failing, certificate("unused.example", issuer="test", age=10))
-        api.world.state.renewals.put(failing.key, RenewalState(leaf="new", failures=1, error="no such zone"))
+        api.harness.state.renewals.put(failing.key, RenewalState(leaf="new", failures=1, error="no such zone"))
         for record, days_left in ((valid, -1), (failing, 5)):
             probe = ServedCertificateProbe(
                 ok=False, serial="0a", not_after=(NOW + timedelta(days=days_left)).isoformat()
@@ -284,7 +284,7 @@ async def test_empty_list_links_to_visible_failed_requests(monkeypatch) -> None:
         raise IssuanceFailed("the CA refuses")
 
     async with open_api() as api:
-        monkeypatch.setattr(api.world.ca, "_before", refuse)
+        monkeypatch.setattr(api.harness.ca, "_before", refuse)
         with pytest.raises(IssuanceFailed):
             await api.services.certificates.actions.request(build_administrator_token("bob"), certificate_params())
         await trio.testing.wait_all_tasks_blocked()

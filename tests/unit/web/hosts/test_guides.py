@@ -87,7 +87,7 @@ def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_g
 @pytest.mark.usefixtures("full_layout")
 async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
         page = await admin.get(PAGE)
         assert "http://localhost/api/v1/certificate/test/example.com" in copied(page)
@@ -112,7 +112,7 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
 
 async def test_no_guide_without_read_permission() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         reader = await owner(api, Scope.READ)
         assert "TOKEN" in copied(await reader.get(PAGE))
         assert not (await (await owner(api, Scope.UPDATE)).get(PAGE)).root.all(id="install")
@@ -131,7 +131,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         certificate = api.services.certificates.actions.list(ALL_CERTIFICATES)[0]
         leaf = replace((await api.services.certificates.actions.get_chain(certificate.id))[0], usages=("client auth",))
         monkeypatch.setattr("acme_manager.services.certificates.reading.describe_chain", lambda _pem: [leaf])
@@ -158,7 +158,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
 async def test_add_host_page_asks_for_a_certificate_if_only_the_server_has_one() -> None:
     async with open_api() as api:
         params = certificate_params(name=API_CERTIFICATE_NAME, csr=csr_for("example.com"))
-        await api.world.certificates.request(SERVER_CALLER, params)
+        await api.harness.certificates.request(SERVER_CALLER, params)
         page = await (await administrator(api)).get("host-add")
         assert "No certificates yet" in page.text
         assert "No install command" not in page.text
@@ -166,7 +166,7 @@ async def test_add_host_page_asks_for_a_certificate_if_only_the_server_has_one()
 
 async def test_pages_explain_second_host_for_host_generated_key() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         admin = await administrator(api)
         adding = await admin.get("host-add")
         assert "No certificates yet" not in adding.text
@@ -177,7 +177,7 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
 
 async def test_private_ca_pages_link_to_the_setup_of_the_verifying_server(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         certificate = api.services.certificates.actions.list(ALL_CERTIFICATES)[0]
         leaf = replace((await api.services.certificates.actions.get_chain(certificate.id))[0], usages=("client auth",))
         monkeypatch.setattr("acme_manager.services.certificates.reading.describe_chain", lambda _pem: [leaf])

@@ -91,7 +91,7 @@ def test_unsupported_system_is_pointed_to_acme_clients(tmp_path: Path) -> None:
 
 async def test_enrollment_token_is_in_script_but_not_in_logs(capsys: pytest.CaptureFixture[str]) -> None:
     async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         page, line = await page_with_install_command(api)
         assert "only on hosts that already have the agent" in page.said
         match = re.fullmatch(r"curl -fsS http://localhost(/install/([a-z2-7-]{29})) \| sudo sh", line)
@@ -111,7 +111,7 @@ async def test_enrollment_token_is_in_script_but_not_in_logs(capsys: pytest.Capt
 async def test_unattended_command_waits_for_network_and_fails_without_response(tmp_path: Path) -> None:
     """Otherwise cloud-init and Ansible would consider the host set up."""
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         page, line = await page_with_install_command(api)
         unattended = page.id("unattended").one("pre").text
         assert unattended == page.id("unattended").one("button")["data-copy"]
@@ -135,7 +135,7 @@ async def test_unattended_command_waits_for_network_and_fails_without_response(t
 
 async def test_install_command_pins_server_key_without_proxy_and_requires_tls() -> None:
     async with open_api(replaced={"agent_packages": AgentPackageRepository("")}) as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
         assert tls.identity
         code, _ = await api.services.access.host_enrollment.create_enrollment_code(
@@ -158,7 +158,7 @@ async def test_install_command_pins_server_key_without_proxy_and_requires_tls() 
 async def test_page_shows_progress_and_errors_of_each_host() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         (installable,) = api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
 
         def reports(
@@ -198,7 +198,7 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
 
 async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         page, line = await page_with_install_command(api)
         body = {
             "code": line.partition("/install/")[2].partition(" ")[0],
@@ -215,15 +215,15 @@ async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
 
 async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
-        api.world.state.publish_certificate(
+        await api.harness.certificates.request(ALICE, certificate_params())
+        api.harness.state.publish_certificate(
             Certificate(owner="alice", issuer="test", domain="b.test", acme_account="a")
         )
         admin = await administrator(api)
         options = (await admin.get("host-add")).root.all("option")
         assert [option["value"] for option in options] == [KEY]
         for number in range(500):
-            api.world.state.publish_certificate(
+            api.harness.state.publish_certificate(
                 Certificate(owner=f"o{number % 7}", issuer="test", domain=f"{number}.test")
             )
         page = await admin.get("host-add")
@@ -239,7 +239,7 @@ async def test_install_command_passes_a_client_certificate_if_the_server_require
         ServerIdentity(b"clients").build_certificate_chain(["ca.test"], MovableClock().now())
     )
     async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         api.app.extensions[TLS_EXTENSION] = ServerTlsManager(
             Flags(), TlsConfig(secret=b"s" * 32, client_ca_file=tmp_path / "clients.pem")
         )

@@ -13,7 +13,7 @@ from tests.unit.web.browser import administrator, owner
 async def test_hosts_and_deployments_have_pages_with_problems_first() -> None:
     async with open_api() as api:
         shared = certificate("www.example.com", issuer="test")
-        api.world.state.publish_certificate(shared)
+        api.harness.state.publish_certificate(shared)
         for number in range(52):
             fingerprint = "old" if number == 51 else shared.fingerprint
             installed = InstalledCertificate(issuer="test", domain=shared.domain, fingerprint=fingerprint)

@@ -28,7 +28,7 @@ def boxes(page: Page, id: str) -> list[Element]:
 async def test_only_selected_machine_is_removed_when_names_collide() -> None:
     async with open_api() as api, audited(api):
         for domain in ("a.example", "b.example"):
-            await api.world.certificates.request(ALICE, certificate_params(domain=domain))
+            await api.harness.certificates.request(ALICE, certificate_params(domain=domain))
         first, second = [await enroll_machine(api, domain, "localhost") for domain in ("a.example", "b.example")]
         admin = await administrator(api)
         row = (await admin.get("hosts")).id("host-list").one("tbody").one("tr")
@@ -65,7 +65,7 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
 @pytest.mark.usefixtures("full_layout")
 async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         stranger = await enroll_machine(api, "example.com", "web-1", reports=False)
         admin = await administrator(api)
         assert "web-1 Owner alice, last download from" in (await admin.get("hosts")).id("unreported-machines").text
@@ -81,7 +81,7 @@ async def test_enrolled_host_without_report_is_listed_and_removed_individually()
 
 async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         host = await enroll_machine(api, "example.com", "web-1", reports=False)
         api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1"))
         admin = await administrator(api)
@@ -95,7 +95,7 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
 
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         (installable,) = api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
         code, _ = await api.services.access.host_enrollment.create_enrollment_code(
             installable, InstallCommandCreator(actor="API key")
@@ -126,7 +126,7 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
 
 async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         host = await enroll_machine(api, "example.com", "web-1")
         api.token(Scope.UPDATE)
         api.token(username="bob")

@@ -44,7 +44,7 @@ async def open_host_page(browser: Browser, name: str) -> Page:
 async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -> None:
     async with open_api() as api:
         for domain in ("a.example", "b.example"):
-            api.world.state.publish_certificate(certificate(domain))
+            api.harness.state.publish_certificate(certificate(domain))
         report(api, "alice", "calm", installed_certificate("a.example"), installed_certificate("b.example"))
         report(
             api,
@@ -87,7 +87,7 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
 async def test_outdated_host_shows_expiry_and_fix_command() -> None:
     async with open_api() as api:
         for name, days in (("a.example", -1), ("b.example", 9)):
-            api.world.state.publish_certificate(certificate(name, age=30))
+            api.harness.state.publish_certificate(certificate(name, age=30))
             old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=days)))
             report(api, "alice", f"host-of-{name}", installed_certificate(name, fingerprint="before", served=old))
         admin = await administrator(api)
@@ -154,7 +154,7 @@ async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
             headers = api.token(*scopes, **facts)
             return (await (await api.client.get("/api/v1/events", headers=headers)).get_json()).get("redeliver")
 
-        api.world.state.publish_certificate(certificate("a.example"))
+        api.harness.state.publish_certificate(certificate("a.example"))
         old = installed_certificate("a.example", fingerprint="before")
         report(api, "alice", "web-1", old)
         # The second report arrives before the agent has received the request.
@@ -182,7 +182,7 @@ async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
 
 async def test_host_with_a_missing_chain_or_an_incomplete_check_is_not_healthy() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(certificate("a.example"))
+        api.harness.state.publish_certificate(certificate("a.example"))
         without_chain = ServedCertificateProbe(ok=True, why=f"nginx {MISSING_CHAIN_WARNING}")
         report(api, "alice", "web", installed_certificate("a.example", served=without_chain))
         report(api, "alice", "mail", installed_certificate("a.example", check="mail:993", unseen="no answer"))
@@ -196,7 +196,7 @@ async def test_host_with_a_missing_chain_or_an_incomplete_check_is_not_healthy()
 async def test_expired_current_version_has_the_same_status_in_the_header_and_in_its_row() -> None:
     async with open_api() as api:
         expired = certificate("a.example", age=91)
-        api.world.state.publish_certificate(expired)
+        api.harness.state.publish_certificate(expired)
         probe = ServedCertificateProbe(ok=True, serial=expired.serial)
         report(api, "alice", "web1", installed_certificate("a.example", served=probe))
         page = await open_host_page(await administrator(api), "web1")

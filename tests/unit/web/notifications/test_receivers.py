@@ -64,7 +64,7 @@ async def test_alerts_without_receiver_are_listed() -> None:
     for receivers, unheard in ((teams, True), ((*teams, everything), False)):
         async with open_api(common=CommonConfig(notifications=receivers)) as api:
             for owner in ("web-1", "shop"):
-                api.world.state.publish_certificate(certificate("www.example.com", owner))
+                api.harness.state.publish_certificate(certificate("www.example.com", owner))
             browser = await administrator(api)
             assert ("Some alerts have no receiver" in (await browser.get("")).root.text) == unheard
             message = "alerts about CAs, nodes and storage These owners have no receiver either: shop."

@@ -18,7 +18,7 @@ from tests.unit.web.browser import administrator
 def publish_failed_request(site: Site, domain: str, cause: str, **fields: str) -> None:
     request = {"issuer": "test", "domain": domain, **fields}
     attempt = {"began": format_rfc3339(NOW), "outcome": "failed", "error": "failed", "cause": cause, "request": request}
-    site.api.world.cluster.put(f"attempt/alice/test/{domain}", json.dumps([attempt]).encode())
+    site.api.harness.cluster.put(f"attempt/alice/test/{domain}", json.dumps([attempt]).encode())
 
 
 @pytest.mark.parametrize("cause", ["caa", "timeout"])
@@ -65,11 +65,11 @@ async def test_failed_request_among_failed_renewals_can_be_dismissed(monkeypatch
 
 async def test_retry_covers_all_consequences_of_an_alert(monkeypatch):
     async with open_site(monkeypatch) as site:
-        site.api.world.issuer_health.record_check("test", IssuerUnavailable("no response"))
+        site.api.harness.issuer_health.record_check("test", IssuerUnavailable("no response"))
         publish_certificate(site, "alice", "a.test", 20, "ca_unavailable")
         publish_certificate(site, "alice", "b.test", 20, "account")
         (alert,) = await site.call("GET", "alerts")
         assert alert["consequence_count"] == 2
         admin = await administrator(site.api)
         await admin.submit((await admin.get()).form("certificates-retry"))
-        assert not any(renewal.failures for _, renewal in site.api.world.state.renewals.items())
+        assert not any(renewal.failures for _, renewal in site.api.harness.state.renewals.items())

@@ -162,7 +162,7 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
         view, settings, findings = (
             AdminView(api, await administrator(api)),
             api.services.settings,
-            api.world.issuer_health,
+            api.harness.issuer_health,
         )
         issuers = {
             **settings.issuers,
@@ -191,13 +191,13 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
 async def test_exposed_key_and_late_acme_client_alert_until_certificate_is_replaced() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        admin, certificates = await administrator(api), api.world.state.certificates
-        record = (await api.world.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate
+        admin, certificates = await administrator(api), api.harness.state.certificates
+        record = (await api.harness.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate
         disclosure = KeyDisclosure(certificate=record.id.key, key=derive_key_identifier(record), found_at=0)
-        api.world.state.disclosures.publish(record.id.key, disclosure)
+        api.harness.state.disclosures.publish(record.id.key, disclosure)
         (alerts,) = (await admin.json()).json["wrong"]
         assert alerts["condition"]["advice"] == get_runbook_entry("disclosed").advice
-        await api.world.certificates.renew(record.id, "somebody wants it")
+        await api.harness.certificates.renew(record.id, "somebody wants it")
         assert (await admin.json()).json["wrong"] == []
         late = issued("b.example", age=89, acme_account="a")
         certificates.put(late.id.key, late)
@@ -264,7 +264,7 @@ async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> No
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         view = AdminView(api, await administrator(api))
-        record = (await api.world.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate
+        record = (await api.harness.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate
         has = partial(InstalledCertificate, issuer=record.issuer, domain=record.domain, name=record.name)
         current = has(fingerprint=record.fingerprint, served=ServedCertificateProbe(ok=True, serial=record.serial))
         clock.at += timedelta(hours=2)
@@ -326,7 +326,7 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         view = AdminView(api, await administrator(api))
-        services, findings = api.services, api.world.issuer_health
+        services, findings = api.services, api.harness.issuer_health
         with case("what a node needs"):
             for part in PARTS:
                 found: dict[str, str | None] = {part: "that is why"}
@@ -355,10 +355,10 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
             async with view.expect_alert("other CA", "2 certificates", "test"):
                 findings.record_check("test", None)
             windows = MovedRenewalWindows(number=10, latest=(NOW.timestamp(),), many_since=NOW.timestamp())
-            moved_window_entries(api.world.cluster).put("test", windows)
+            moved_window_entries(api.harness.cluster).put("test", windows)
             async with view.expect_alert("windows", "test"):
-                moved_window_entries(api.world.cluster).remove("test")
-            pause_new_orders(api.world.budgets, "test", 60)
+                moved_window_entries(api.harness.cluster).remove("test")
+            pause_new_orders(api.harness.budgets, "test", 60)
             async with view.expect_alert("rate_limit", "test"):
                 clock.at += timedelta(minutes=2)
 
@@ -420,8 +420,8 @@ async def test_damaged_team_is_reported_until_it_is_created_again():
     path = "certificates/.acme-manager/teams/shop"
     async with open_api() as api:
         admin = await administrator(api)
-        await api.world.storage.put(path, {"record": "{", "names": 1}, expected=0)
-        await api.world.reconciler.resync()
+        await api.harness.storage.put(path, {"record": "{", "names": 1}, expected=0)
+        await api.harness.reconciler.resync()
         home_page = (await admin.get()).text
         assert get_runbook_entry("damaged records").title in home_page
         assert f"Unreadable: {path}" in home_page

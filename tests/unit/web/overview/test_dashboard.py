@@ -63,7 +63,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
     async with open_api() as api:
         seed(api, 3)
         admin = await administrator(api)
-        known = api.world.state.certificates.records()
+        known = api.harness.state.certificates.records()
         for number, (title, severity) in enumerate(
             (
                 ("3 certificates are not verified on any host", "quiet"),
@@ -89,7 +89,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
 
 async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_count() -> None:
     async with open_api() as api:
-        state = api.world.state
+        state = api.harness.state
         ages = {"expired": 91, "failing": 85, "soon": 65, "also-soon": 65, "fresh": 1, "undeployed": 10}
         for name, age in ages.items():
             state.publish_certificate(certificate(f"{name}.example", issuer="test", age=age))
@@ -128,7 +128,7 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
 
 async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> None:
     async with open_api() as api:
-        known = (await api.world.certificates.request(ALICE, certificate_params())).certificate
+        known = (await api.harness.certificates.request(ALICE, certificate_params())).certificate
         served = ServedCertificateProbe(
             ok=True, serial=known.serial, not_after=format_rfc3339(NOW + timedelta(days=60))
         )
@@ -149,8 +149,8 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
         restore_link = next(link for link in page.root.all("a") if link.text.startswith("Restore…"))
         await admin.submit((await admin.get(restore_link["href"])).form("certificate-restore"))
         assert not (await admin.get()).id("alerts").all("li")
-        api.world.state.unpublish_certificate(known.id.key)
-        api.world.state.publish_certificate(msgspec.structs.replace(known, owner="bob"))  # the current owner
+        api.harness.state.unpublish_certificate(known.id.key)
+        api.harness.state.publish_certificate(msgspec.structs.replace(known, owner="bob"))  # the current owner
         assert not (await admin.get()).id("alerts").all("li")
 
 
@@ -180,7 +180,7 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
 async def test_outage_banner_names_the_failing_site(error: str) -> None:
     async with open_api() as api:
         issued = certificate("example.com", issuer="test")
-        api.world.state.publish_certificate(issued)
+        api.harness.state.publish_certificate(issued)
         installed = InstalledCertificate(
             issuer="test",
             domain="example.com",
@@ -217,16 +217,16 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
 
 async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> None:
     async with open_api() as api:
-        world, admin, alice = api.world, await administrator(api), await owner(api)
+        harness, admin, alice = api.harness, await administrator(api), await owner(api)
         ids = [
-            (await world.certificates.request(ALICE, certificate_params(domain=f"{n}.example"))).certificate.id
+            (await harness.certificates.request(ALICE, certificate_params(domain=f"{n}.example"))).certificate.id
             for n in range(4)
         ]
         renewed, *compared, _kept = ids
         for id in (renewed, *compared):
-            await world.storage.purge(f"certificates/{id.key}")
+            await harness.storage.purge(f"certificates/{id.key}")
         with pytest.raises(CertificateNotFound):
-            await world.certificates.renew(renewed, "due")
+            await harness.certificates.renew(renewed, "due")
         (problem,) = alerts_by_title(await admin.get()).values()
         assert "0.example" in problem.text
         assert "missing from storage, but was not deleted through this server" in problem.text
@@ -237,7 +237,7 @@ async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> 
         assert "0.example Removed" in page.root.one("h1").text
         assert "restore its secret in Vault" in page.text
 
-        await world.reconciler.resync()
+        await harness.reconciler.resync()
         home = await admin.get()
         (problem,) = alerts_by_title(home).values()
         assert "3 removed from storage:" in problem.text
@@ -248,22 +248,22 @@ async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> 
 
 async def test_manually_restored_secret_raises_no_alert() -> None:
     async with open_api() as api:
-        world = api.world
-        id = (await world.certificates.request(ALICE, certificate_params())).certificate.id
+        harness = api.harness
+        id = (await harness.certificates.request(ALICE, certificate_params())).certificate.id
         key = f"certificates/{id.key}"
-        secret = await world.storage.get(key)
-        await world.storage.purge(key)
-        await world.reconciler.resync()
+        secret = await harness.storage.get(key)
+        await harness.storage.purge(key)
+        await harness.reconciler.resync()
         admin = await administrator(api)
         assert "1 alert needs attention" in (await admin.get()).text
-        await world.storage.put(key, secret.value, expected=0)
-        await world.reconciler.resync()
+        await harness.storage.put(key, secret.value, expected=0)
+        await harness.reconciler.resync()
         assert not (await admin.get()).id("alerts").all("li")
 
 
 async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
     async with open_api() as api, audited(api):
-        state = api.world.state
+        state = api.harness.state
         error = "name server 192.0.2.1 is not authoritative for any zone that contains _acme-challenge.{}"
         fields: dict[str, Any] = {
             "cause": "unknown_zone",
@@ -279,7 +279,7 @@ async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
             )
         asked = {"began": format_rfc3339(NOW), "outcome": "failed", "error": error, "cause": "unknown_zone"}
         asked["request"] = {"issuer": "test", "domain": "new.nowhere.example", "labels": "env=prod"}
-        api.world.cluster.put("attempt/alice/test/new.nowhere.example", json.dumps([asked]).encode())
+        api.harness.cluster.put("attempt/alice/test/new.nowhere.example", json.dumps([asked]).encode())
         admin = await administrator(api)
         page = await admin.get()
         ((title, alerts),) = alerts_by_title(page).items()
@@ -301,7 +301,7 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
     async with open_api() as api:
         names = ("a.example", "b.example", "c.example")
         for name in names:
-            api.world.state.publish_certificate(certificate(name, issuer="test"))
+            api.harness.state.publish_certificate(certificate(name, issuer="test"))
         old = [InstalledCertificate(issuer="test", domain=name, fingerprint="before") for name in names]
         api.services.activity.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
         page = await (await administrator(api)).get()
@@ -340,7 +340,7 @@ async def test_node_alerts_have_plain_descriptions() -> None:
         alerts = alerts_by_title(await (await administrator(api)).get())
         assert "Lego provides it." in alerts["DNS provider route53 can't be used"].text
         assert "This node can't reach the leader" in alerts
-        api.world.cluster.leading = False
+        api.harness.cluster.leading = False
         page = await (await administrator(api)).get()
         assert "Outage expected in" in alerts_by_title(page)["The cluster has no leader"].text
         assert "No leader" in page.id("system").text
@@ -354,9 +354,9 @@ async def test_missing_server_certificate_is_one_named_alert() -> None:
         return {"certificate acme.example.com": "port 80 is closed"}
 
     async with open_api() as api:
-        api.world.ca._before = refuse
+        api.harness.ca._before = refuse
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.request(
+            await api.harness.certificates.request(
                 SERVER_CALLER, certificate_params(domain="acme.example.com", name=API_CERTIFICATE_NAME)
             )
         admin = await administrator(api)
@@ -388,9 +388,9 @@ async def test_page_shows_running_work_and_ca_capacity() -> None:
         steps = [badge.text for badge in page.id("progress").all(class_="status") if badge.text.startswith("Step")]
         assert (len(steps), steps[0]) == (3, "Step 3 of 6")
         assert "300 of 300 new orders used, one more available in" in page.id("limits").text
-        ((id, operation),) = api.world.state.operations.items()
+        ((id, operation),) = api.harness.state.operations.items()
         for kind in BulkOperationKind:
-            api.world.state.operations.put(id, attrs.evolve(operation, kind=kind))
+            api.harness.state.operations.put(id, attrs.evolve(operation, kind=kind))
             page = await (await administrator(api)).get()
             assert f"{kind.capitalize()} 60 certificates" in page.id("progress").text
 
@@ -408,7 +408,7 @@ async def test_owner_sees_no_data_of_other_owners() -> None:
         assert not page.has_form("certificate-renew")
         assert reply.json["operations"] == []
         assert reply.json["passes"] == []
-        others = {record.domain for _, record in api.world.state.certificates.items() if record.owner != "team03"}
+        others = {record.domain for _, record in api.harness.state.certificates.items() if record.owner != "team03"}
         assert not [domain for domain in others if domain in page.body or domain in reply.body]
 
 
@@ -463,7 +463,7 @@ async def test_page_stays_small_in_worst_case_and_matches_json() -> None:
 
 async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
     async with open_api() as api:
-        api.world.issuer_health.record_check("test", None, from_before=2)
+        api.harness.issuer_health.record_check("test", None, from_before=2)
         page = await (await administrator(api)).get()
         assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
         assert "replace these certificates on the Bulk operations page" in page.text

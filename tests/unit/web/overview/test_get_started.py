@@ -45,9 +45,9 @@ async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> Non
             attrs.evolve(config, dns_credentials={"lab": DnsCredentials(name="lab", provider="pdns")})
         )
         own_certificate = certificate_params(domain="acme.example.com", name=API_CERTIFICATE_NAME)
-        await api.world.certificates.request(SERVER_CALLER, own_certificate)
+        await api.harness.certificates.request(SERVER_CALLER, own_certificate)
         assert await get_next_step(admin) == "Request a certificate"
-        await api.world.certificates.request(ALICE, certificate_params())
+        await api.harness.certificates.request(ALICE, certificate_params())
         settings.apply_config(config)  # an installation with certificates needs no DNS credentials
         for probe in (None, ServedCertificateProbe(why="connection refused")):
             report_host(api, probe)
@@ -82,7 +82,7 @@ async def test_refused_dismissal_changes_nothing(
     steps: list[str], data_format: int, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_api() as api:
-        monkeypatch.setattr(type(api.world.cluster), "get_data_format", lambda _cluster: data_format)
+        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _cluster: data_format)
         response = await api.client.post("/api/v1/get-started", json={"steps": steps}, headers=ADMIN)
         assert response.status_code == status
         assert await get_next_step(await administrator(api)) == "Add DNS credentials"
@@ -96,10 +96,10 @@ async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_ch
         settings.apply_config(attrs.evolve(settings.config, dns_credentials={"lab": credentials}))
         api.services.issuer_settings.dns_status.record_test(credentials, "lab.example", "wrong key")
         for name in settings.issuers:
-            api.world.issuer_health.record_check(name, IssuerUnavailable("down"))
+            api.harness.issuer_health.record_check(name, IssuerUnavailable("down"))
         assert await get_next_step(admin) == "Fix the issuer"
-        api.world.issuer_health.record_check("test", None)
-        await api.world.certificates.request(ALICE, certificate_params())
+        api.harness.issuer_health.record_check("test", None)
+        await api.harness.certificates.request(ALICE, certificate_params())
         assert await get_next_step(admin) == "Fix the DNS credentials"
         await admin.submit((await admin.get()).form("get-started"), steps="host notifications")
         assert await get_next_step(admin) == ""

@@ -42,8 +42,8 @@ async def test_page_shows_next_expiries_and_planned_renewals() -> None:
     async with open_api() as api:
         for age, name in ((60, "c.example"), (50, "a.example"), (40, "b.example")):
             due = format_go_time(NOW + timedelta(days=65 - age))
-            api.world.state.publish_certificate(certificate(name, issuer="test", age=age, renewal_date=due))
-        api.world.state.publish_renewal_state(
+            api.harness.state.publish_certificate(certificate(name, issuer="test", age=age, renewal_date=due))
+        api.harness.state.publish_renewal_state(
             "alice/test/a.example", RenewalState(leaf="of a.example", failures=2, error="no", cause="dns")
         )
         admin = await administrator(api)

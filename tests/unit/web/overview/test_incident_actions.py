@@ -31,7 +31,7 @@ async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
         failure = RenewalState(
             leaf=scene.certificate.fingerprint, failures=3, error="errno 111", cause="ca_unavailable", retry_at=NOW
         )
-        scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+        scene.harness.state.publish_renewal_state(scene.certificate.key, failure)
         scene.services.issuer_health.record_check("test", IssuerUnavailable("no connection"))
         (alert,) = await Caller(scene).get("/alerts?q=unavailable")
         assert [consequence["title"] for consequence in alert["consequences"]] == [f"Renewal failed: {DOMAIN}"]
@@ -73,18 +73,18 @@ async def test_retry_is_the_main_action_once_the_dns_credentials_work_again(tmp_
         settings = {"provider": "rfc2136", "zones": [DOMAIN], "fields": fields}
         await Caller(scene).send("PUT", "/dns/credentials/shop", settings, 201)
         credentials = scene.services.settings.config.dns_credentials["shop"]
-        scene.world.state.publish_certificate(replace(scene.certificate, dns_challenge="auto", http_challenge=""))
+        scene.harness.state.publish_certificate(replace(scene.certificate, dns_challenge="auto", http_challenge=""))
         failure = RenewalState(
             leaf=scene.certificate.fingerprint, failures=3, error="bad key", cause="credentials", retry_at=NOW
         )
-        scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+        scene.harness.state.publish_renewal_state(scene.certificate.key, failure)
         assert "Check DNS credentials" in await read_page(scene, "")
         scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "bad key")
         assert "Edit DNS credentials" in await read_page(scene, "")
         unreachable = replace(failure, cause="dns", runbook_key="DNS provider unavailable")
-        scene.world.state.publish_renewal_state(scene.certificate.key, unreachable)
+        scene.harness.state.publish_renewal_state(scene.certificate.key, unreachable)
         assert "Edit DNS credentials" in await read_page(scene, "")
-        scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+        scene.harness.state.publish_renewal_state(scene.certificate.key, failure)
         scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "")
         overview = await read_page(scene, "")
         assert "Check DNS credentials" not in overview
@@ -95,11 +95,11 @@ async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(
     async with open_scene(tmp_path) as scene:
         params = certificate_params(domain="unused.shop.example", issuer="test")
         unused = (await scene.services.certificates.actions.request(scene.plain_token, params)).certificate
-        scene.world.state.publish_renewal_state(
+        scene.harness.state.publish_renewal_state(
             unused.key, RenewalState(leaf=unused.fingerprint, failures=1, error="no")
         )
         for days, certificate in ((2, unused), (1, scene.certificate)):
-            scene.world.state.publish_certificate(
+            scene.harness.state.publish_certificate(
                 replace(certificate, expires=format_go_time(NOW - timedelta(days=days)))
             )
         first, *_ = await Caller(scene).get("/alerts")
@@ -128,7 +128,7 @@ async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_p
             await cli.run(f"alert unsilence {alert_id}", expect=1)
 
             await cli.run(f"alert dismiss {alert_id}")
-            monkeypatch.setattr(scene.world.ca, "_before", refuse)
+            monkeypatch.setattr(scene.harness.ca, "_before", refuse)
             edit = {"issuer": "test", "domain": DOMAIN, "san": "more.shop.example"}
             await Caller(scene, Principal.PLAIN_TOKEN).send("PUT", "/certificate", edit, 500)
             (alert,) = await cli.json("alert list refuses")
@@ -138,7 +138,7 @@ async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_p
 
 async def test_token_form_names_what_is_missing_to_cover_a_certificate(tmp_path):
     async with open_scene(tmp_path) as scene:
-        scene.world.state.publish_certificate(replace(scene.certificate, san="more.shop.example"))
+        scene.harness.state.publish_certificate(replace(scene.certificate, san="more.shop.example"))
         address = f"token-create?username=shop&scope=read&domains={DOMAIN}"
         page = await read_page(scene, address)
         assert "The token covers 0 of" in page
@@ -169,7 +169,7 @@ async def test_corrected_request_through_the_api_ends_its_alert(tmp_path, monkey
         caller = Caller(scene, Principal.PLAIN_TOKEN)
         request = {"issuer": "test", "name": "corrected"}
         with monkeypatch.context() as patch:
-            patch.setattr(scene.world.ca, "_before", refuse)
+            patch.setattr(scene.harness.ca, "_before", refuse)
             await caller.send("POST", "/certificate", {**request, "domain": "tpyo.shop.example"}, 500)
         assert len(await caller.get("/alerts?q=refuses")) == 1
         await caller.send("POST", "/certificate", {**request, "domain": "typo.shop.example"}, 201)

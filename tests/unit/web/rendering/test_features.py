@@ -112,7 +112,7 @@ async def test_small_overview_lists_certificates_and_their_pages_start_with_the_
 
 async def test_columns_and_filters_appear_when_needed() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(certificate("a.example"))
+        api.harness.state.publish_certificate(certificate("a.example"))
         admin = await administrator(api)
         page = await admin.get("certificates")
         assert not {"Selected", "Owner", "Labels"} & set(list_columns(page))
@@ -121,7 +121,7 @@ async def test_columns_and_filters_appear_when_needed() -> None:
         assert "open" in filtered.id("list-tools").attributes
         assert filtered.form("certificates").values["owner"] == "alice"
 
-        api.world.state.publish_certificate(certificate("b.example", "bob", labels="stage=test"))
+        api.harness.state.publish_certificate(certificate("b.example", "bob", labels="stage=test"))
         assert {"Owner", "Labels"} <= set(list_columns(await admin.get("certificates")))
 
 
@@ -129,7 +129,7 @@ async def test_server_certificate_does_not_count_as_a_second_owner() -> None:
     async with open_api() as api:
         await fill_small_installation(api)
         own_certificate = certificate_params(domain="acme.example", name=API_CERTIFICATE_NAME)
-        await api.world.certificates.request(SERVER_CALLER, own_certificate)
+        await api.harness.certificates.request(SERVER_CALLER, own_certificate)
         page = await (await administrator(api)).get()
         assert "Owner" not in list_columns(page)
         assert page.id("certificates").all(data_label="Runs on")[0].text == "This server"
@@ -144,9 +144,9 @@ async def test_layout_does_not_alternate_and_reveals_nothing_to_an_owner() -> No
         certificates = [certificate(f"{number}.example", issuer="test") for number in range(20)]
         for count, is_large in ((19, False), (20, True), (19, True), (10, True), (9, False), (19, False)):
             for added in certificates[:count]:
-                api.world.state.certificates.put(added.key, added)
+                api.harness.state.certificates.put(added.key, added)
             for removed in certificates[count:]:
-                api.world.state.certificates.remove(removed.key)
+                api.harness.state.certificates.remove(removed.key)
             await trio.testing.wait_all_tasks_blocked()
             assert bool((await admin.get()).root.all(id="expiry")) == is_large, count
             assert (await bob.get("certificates")).text == text_for_bob

@@ -58,7 +58,7 @@ async def test_removal_is_refused_if_certificate_changed_since_confirmation_page
             values = {"confirm": "example.com", "reason": "superseded"}
             reply = await admin.submit(form, **values)
             assert (reply.status, "Serial number: was" in reply.said) == (412, True)
-            assert api.world.ca.revoked == []
+            assert api.harness.ca.revoked == []
         assert (await admin.submit(reply.form("certificate-delete"), **values)).status == 303
         await trio.testing.wait_all_tasks_blocked()
         assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []

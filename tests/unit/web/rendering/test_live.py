@@ -68,7 +68,7 @@ async def streams_end() -> None:
 
 async def test_change_is_streamed_only_to_affected_users() -> None:
     async with open_server() as server:
-        signals, state = server.api.services.activity.signals, server.api.world.state
+        signals, state = server.api.services.activity.signals, server.api.harness.state
         alice, bob = server.api.token(), server.api.token(username="bob")
         async with following(server, ADMIN) as admin, following(server, alice) as hers, following(server, bob) as his:
             state.publish_certificate(certificate("a.example", "bob"))
@@ -80,7 +80,7 @@ async def test_change_is_streamed_only_to_affected_users() -> None:
 
 async def test_restricted_viewer_gets_events_only_for_visible_certificates() -> None:
     async with open_server() as server:
-        signals, state = server.api.services.activity.signals, server.api.world.state
+        signals, state = server.api.services.activity.signals, server.api.harness.state
         state.publish_certificate(certificate("a.example", "alice"))
         limited = server.api.token(domains=("a.*",), limits_reading=True)
         async with following(server, limited) as stream:

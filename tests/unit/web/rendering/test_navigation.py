@@ -23,7 +23,7 @@ def section_tabs(page: Page) -> list[str]:
 async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_they_can_see() -> None:
     async with open_api() as api:
         for name, username in (("a", "alice"), ("b", "alice"), ("c", "bob")):
-            api.world.state.publish_certificate(certificate(f"{name}.example", username, issuer="test"))
+            api.harness.state.publish_certificate(certificate(f"{name}.example", username, issuer="test"))
             api.services.activity.reports.accept_report(username, AgentHostReport(host=name))
         admin = await administrator(api)
         bob = await owner(api, username="bob")
@@ -64,8 +64,8 @@ async def test_section_tabs_are_shown_on_lists_and_depend_on_the_role() -> None:
 async def test_sidebar_and_menu_button_count_the_viewers_alerts(max_objects, monkeypatch) -> None:
     monkeypatch.setattr("acme_manager.actions.alerts._MAX_OBJECTS_FOR_FRESH_COUNT", max_objects)
     async with open_api() as api:
-        api.world.issuer_health.record_check("test", IssuerUnavailable("down"))
-        api.world.state.publish_certificate(certificate("a.example", "alice", issuer="removed"))
+        api.harness.issuer_health.record_check("test", IssuerUnavailable("down"))
+        api.harness.state.publish_certificate(certificate("a.example", "alice", issuer="removed"))
         for username, count in (("alice", 2), ("bob", 1)):
             browser = await owner(api, username=username)
             for address in ("issuers", "hosts", ""):

@@ -34,7 +34,7 @@ async def test_page_after_form_submission_waits_for_replication(
             nursery.start_soon(ask)
             await trio.sleep(1)
             assert pages == []
-            api.world.cluster.put("attempt/alice/test/new.example", json.dumps(RUNNING).encode())
+            api.harness.cluster.put("attempt/alice/test/new.example", json.dumps(RUNNING).encode())
             await trio.sleep(1)
         assert [page.status for page in pages] == [200]
 
@@ -52,7 +52,7 @@ async def test_replication_wait_times_out_and_applies_only_after_forms(autojump_
 
 async def test_starting_node_shows_progress_and_then_the_page() -> None:
     async with open_api() as api:
-        admin, state = await administrator(api), api.world.state
+        admin, state = await administrator(api), api.harness.state
         state.loaded, loaded = trio.Event(), state.loaded
         state.set_expected_certificate_count(10_000, range(3_283))
         page = await admin.get("certificates", Accept="text/html")

@@ -37,7 +37,7 @@ async def create_sample_certificates(api: Api) -> None:
     """Create five certificates: two deployed, one only installed, and two without host reports."""
     issued_record = [
         (
-            await api.world.certificates.request(ALICE, certificate_params(domain=f"{number}.example", key_type=kind))
+            await api.harness.certificates.request(ALICE, certificate_params(domain=f"{number}.example", key_type=kind))
         ).certificate
         for number, kind in enumerate(TYPES)
     ]
@@ -74,7 +74,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
         keys, signatures = Counter[str](), Counter[str]()
         listed = (await api.client.get("/api/v1/certificate/metadata", headers=api.token())).json
         for one in map(certificate_from_json, await listed):
-            text = (await api.world.issuing.store.read(one.id)).cert
+            text = (await api.harness.issuing.store.read(one.id)).cert
             leaf = x509.load_pem_x509_certificate(text.encode())
             key = leaf.public_key()
             assert isinstance(key, ec.EllipticCurvePublicKey)
@@ -147,10 +147,10 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
     async with open_api() as api:
         made = []
         for number, purposes in enumerate((both, both[:1], both[::-1], both[1:], [])):
-            api.world.ca.purposes = purposes
+            api.harness.ca.purposes = purposes
             made.append(
                 (
-                    await api.world.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
+                    await api.harness.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
                 ).certificate
             )
         browser = await administrator(api)
@@ -164,7 +164,7 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
         assert not (await api.services.compliance.build_report()).list_certificates_losing_client_auth(
             {"test": private}
         )
-        api.world.state.publish_certificate(made[0].with_renewal_issuer("private"))
+        api.harness.state.publish_certificate(made[0].with_renewal_issuer("private"))
         assert [
             one.domain
             for one in (await api.services.compliance.build_report()).list_certificates_losing_client_auth(
@@ -177,10 +177,10 @@ async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
         await create_sample_certificates(api)
         witness, sightings = api.services.compliance, api.services.activity.discovery
-        gone = api.world.state.certificates.get("alice/test/4.example")
+        gone = api.harness.state.certificates.get("alice/test/4.example")
         assert gone is not None
-        path = next(one for one in await api.world.storage.list("certificates") if one.endswith("4.example"))
-        await api.world.storage.purge(path)
+        path = next(one for one in await api.harness.storage.list("certificates") if one.endswith("4.example"))
+        await api.harness.storage.purge(path)
         with sightings.watch_shared_map():
             await sightings.record_submission("alice", build_report("nmap", (LEAF, "10.0.0.1:443")))
             report, page = await witness.build_report(), await (await administrator(api)).get("readiness")
