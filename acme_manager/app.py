@@ -52,11 +52,9 @@ from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.settings import build_gossip_keyring, list_local_addresses, resolve_ring_address
 from acme_manager.ring.transport import UdpTcpTransport
-from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.teams.owners import OwnerDirectory
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.collections.registry import CollectionRegistry
-from acme_manager.services.health.checks import register_clock_monitor, register_external_storage_monitors
-from acme_manager.services.health.rollout import StorageReachability, track_rollout_readiness
 from acme_manager.services.issuers.issuers import IssuerPool, IssuerRegistry
 from acme_manager.services.issuers.solvers import (
     BuiltinHttpSolver,
@@ -64,6 +62,8 @@ from acme_manager.services.issuers.solvers import (
     HttpSolverFactory,
     TlsAlpnSolver,
 )
+from acme_manager.services.node_checks.checks import register_clock_monitor, register_external_storage_monitors
+from acme_manager.services.node_checks.rollout import StorageReachability, track_rollout_readiness
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps

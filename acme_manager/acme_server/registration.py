@@ -29,7 +29,7 @@ from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.http_server.responses.json import build_struct_from_attributes
-from acme_manager.services.access.offboarded_users import describe_unreadable_offboarding
+from acme_manager.services.access.offboarding.offboarded_users import describe_unreadable_offboarding
 
 _MAX_CONTACTS = 10
 _MAX_TEXT_LENGTH = 300

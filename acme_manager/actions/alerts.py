@@ -14,18 +14,18 @@ from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.alert import Alert, AlertCount
 from acme_manager.domain.alerts.explanation import get_failing_issuer
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
+from acme_manager.domain.alerts.problem import FixStep
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
-from acme_manager.domain.problems.problem import FixStep
-from acme_manager.domain.problems.visibility import Reader
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.http_server.requests.request import current_services
@@ -40,9 +40,9 @@ from acme_manager.services.alerts.grouping import (
 from acme_manager.services.alerts.host_alerts import limit_host_alerts
 from acme_manager.services.alerts.problem_list import ProblemList
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
-from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.services.catalogue.views import CatalogueQuery, DashboardOverview
+from acme_manager.services.hosts.status.evaluator import parse_host_alert_owner
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 

@@ -32,8 +32,8 @@ from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_tim
 from acme_manager.errors import AccessDenied
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.downloads import make_csv_download
-from acme_manager.services.catalogue.weaknesses import list_weakness_codes
 from acme_manager.services.discovery.inventory import DiscoveryEntry
+from acme_manager.services.reports.weaknesses import list_weakness_codes
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.pki_files import PkiFile
 

@@ -29,7 +29,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, InvalidRequest, Unavailable
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.alerts.grouping import CertificateCaseGroup
-from acme_manager.services.health.checks import PluginStatus
+from acme_manager.services.node_checks.checks import PluginStatus
 
 _MAX_LISTED_PROBLEMS = 8
 _DNS_TEST_TIMEOUT_SECONDS = 90.0

@@ -14,7 +14,7 @@ from acme_manager.domain.health.health import Health, HealthLevel
 from acme_manager.domain.health.status import Status
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
-from acme_manager.services.catalogue.host_status import HostDeployment
+from acme_manager.services.hosts.status.evaluator import HostDeployment
 
 
 class SeverityLevel(enum.StrEnum):

@@ -17,6 +17,8 @@ from acme_manager.actions.alerts import (
 )
 from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.active_alert import ActiveAlert
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.silence import (
     AlertExtent,
     AlertSubject,
@@ -26,8 +28,6 @@ from acme_manager.domain.alerts.silence import (
     parse_silence_reason,
     record_levels,
 )
-from acme_manager.domain.problems.active_alert import ActiveAlert
-from acme_manager.domain.problems.problem import Problem
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339, format_utc_time
 from acme_manager.errors import AdministratorsOnly, Conflict, MissingScope, NotFound

@@ -35,13 +35,13 @@ from acme_manager.actions.silences import (
     find_silences_by_alert_id,
 )
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
 from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.problem import FixStep
 from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
-from acme_manager.domain.problems.problem import FixStep
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import Conflict
 from acme_manager.http_server.forwarding.forward import runs_on_leader

@@ -9,7 +9,7 @@ from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.requests.auth import describe_admin_route
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
-from acme_manager.services.health.checks import PluginStatus
+from acme_manager.services.node_checks.checks import PluginStatus
 
 routes = Blueprint("plugins", __name__)
 

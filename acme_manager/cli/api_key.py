@@ -36,7 +36,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_go_duration
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
-from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
+from acme_manager.services.access.api_keys.rotation import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
 from acme_manager.setup.secret_files import ConfigEdit, separate_secrets
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import read_text_file
@@ -274,7 +274,7 @@ async def _read_user_names(config: Config) -> list[str] | None:
     """Return the names of the invited users, or None if storage can't be read."""
     from prometheus_client import CollectorRegistry
 
-    from acme_manager.services.access.users import USERS
+    from acme_manager.services.access.users.store import USERS
     from acme_manager.services.collections.stored import StoredCollection
     from acme_manager.storage.vault import open_vault
 

@@ -33,7 +33,7 @@ from acme_manager.http_server.requests.request import (
     redact_request_credentials,
 )
 from acme_manager.observability.metrics import METRIC_PREFIX
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.tokens.service import Tokens
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.wiring import Services
 

@@ -19,12 +19,9 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.access.host_access import HostAccessInspector
-from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.teams.owners import OwnerDirectory
 from acme_manager.services.access.wiring import AccessServices, build_access_services
-from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.activity.wiring import ActivityServices, make_activity_services
-from acme_manager.services.agent_streams.streams import AgentStreams
-from acme_manager.services.agent_streams.wiring import build_agent_streams
 from acme_manager.services.alerts.wiring import AlertServices, make_alert_services
 from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.audit.context import store_audit_intent
@@ -34,7 +31,6 @@ from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.key_compromise import KeyCompromiseActions
 from acme_manager.services.bulk_operations.metadata_changes import BulkMetadataChanges
 from acme_manager.services.bulk_operations.wiring import build_bulk_operations
-from acme_manager.services.catalogue.compliance import ComplianceReporter
 from acme_manager.services.catalogue.wiring import CatalogueServices, build_catalogue_services
 from acme_manager.services.certificates.cleanup import StorageCleanup
 from acme_manager.services.certificates.moves import CertificateMoves
@@ -52,7 +48,9 @@ from acme_manager.services.dane.wiring import make_tlsa_monitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.endpoints.wiring import EndpointServices, build_endpoint_services
 from acme_manager.services.get_started import DismissedChecklistSteps
-from acme_manager.services.health.wiring import HealthServices, make_health_services
+from acme_manager.services.hosts.reports.record import HostReport
+from acme_manager.services.hosts.streams.streams import AgentStreams
+from acme_manager.services.hosts.streams.wiring import build_agent_streams
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Impact, ImpactAction
 from acme_manager.services.impact.side_effects import SideEffectFinder
@@ -71,6 +69,7 @@ from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.leader.storage_preview import StorageSwitchPreview
 from acme_manager.services.leader.wiring import LeaderServices, make_leader_services
 from acme_manager.services.limits.wiring import LimitServices, build_limit_services
+from acme_manager.services.node_checks.wiring import HealthServices, make_health_services
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
 from acme_manager.services.notifications.silencer import Silencer
@@ -83,6 +82,7 @@ from acme_manager.services.private_ca.administration import PrivateCaService
 from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.services.private_ca.revalidation import CertificateRevalidator
 from acme_manager.services.renewal.wiring import RenewalServices, build_renewal_services
+from acme_manager.services.reports.compliance import ComplianceReporter
 from acme_manager.services.revocation.wiring import build_revocation_service
 from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
 from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps

@@ -34,8 +34,8 @@ from acme_manager.http_server.requests.query import MAX_INTEGER_PARAMETER, parse
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import stream_json_list
 from acme_manager.services.catalogue.row import WEAKNESSES
-from acme_manager.services.catalogue.weaknesses import list_weakness_codes
 from acme_manager.services.discovery.inventory import DiscoveryEntry
+from acme_manager.services.reports.weaknesses import list_weakness_codes
 from acme_manager.util.paging import select_page
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.rendering.forms import Form, form_page

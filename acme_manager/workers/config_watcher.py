@@ -24,7 +24,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, ValidationError
 from acme_manager.observability.metrics import ExactNameCounter
 from acme_manager.observability.recent_warnings import recent_warnings
-from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, ApiKeyRotationLoader, ApiKeyRotationStore
+from acme_manager.services.access.api_keys.rotation import API_KEY_ROTATIONS, ApiKeyRotationLoader, ApiKeyRotationStore
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.settings import ConfigSubscriber, Reconfigurable, Settings, reconfigure

@@ -21,11 +21,11 @@ from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
-from acme_manager.services.catalogue.host_indexes import HostIndexes
-from acme_manager.services.catalogue.host_status import HostEvaluator
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery, correct_search_typos
 from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.hosts.status.evaluator import HostEvaluator
+from acme_manager.services.hosts.status.indexes import HostIndexes
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.settings import Settings

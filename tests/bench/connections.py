@@ -42,7 +42,7 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.services.activity.host_report_record import HostReport, encode_host_report
+from acme_manager.services.hosts.reports.record import HostReport, encode_host_report
 from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import run_in_background

@@ -24,11 +24,11 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
-from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
-from acme_manager.services.catalogue.host_outages import HostOutagePredictor
-from acme_manager.services.catalogue.host_problems import HostProblemKind, iter_host_problems
-from acme_manager.services.catalogue.host_queries import HostQuery
-from acme_manager.services.catalogue.host_status import HostState
+from acme_manager.services.hosts.status.crls import list_most_urgent_crls
+from acme_manager.services.hosts.status.evaluator import HostState
+from acme_manager.services.hosts.status.outages import HostOutagePredictor
+from acme_manager.services.hosts.status.problems import HostProblemKind, iter_host_problems
+from acme_manager.services.hosts.status.queries import HostQuery
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.services.catalogue.harness import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue

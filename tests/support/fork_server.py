@@ -308,7 +308,7 @@ def _settle(
 
 def _shorten_presence_delays() -> None:
     from acme_manager.agent import daemon  # noqa: PLC0415 the test run itself needs none of these modules
-    from acme_manager.services.agent_streams import disconnects, presence  # noqa: PLC0415
+    from acme_manager.services.hosts.streams import disconnects, presence  # noqa: PLC0415
 
     daemon.LongPollTimings = partial(daemon.LongPollTimings, min_wake_interval=1, max_retry_delay=2)
     presence._PUBLISH_INTERVAL_SECONDS = 1

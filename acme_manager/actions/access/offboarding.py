@@ -16,8 +16,8 @@ from acme_manager.domain.audit.subjects import AuditSubject
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
-from acme_manager.services.access.access_review import AccessReview
-from acme_manager.services.access.offboarding import InUseDecision, OffboardingRequest, OffboardingResult
+from acme_manager.services.access.offboarding.access_review import AccessReview
+from acme_manager.services.access.offboarding.service import InUseDecision, OffboardingRequest, OffboardingResult
 
 _MAX_NAME_CHARACTERS = 200
 

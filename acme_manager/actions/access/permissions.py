@@ -21,7 +21,7 @@ from acme_manager.http_server.requests.auth import (
     require_api_key,
 )
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.access.users import get_key_user_id, get_login_credential
+from acme_manager.services.access.users.store import get_key_user_id, get_login_credential
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

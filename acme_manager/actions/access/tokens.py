@@ -17,13 +17,13 @@ from acme_manager.domain.text.search import SearchTerms, matches_search_terms
 from acme_manager.errors import TokenNotFound
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.enrollment import is_report_from_host_token
-from acme_manager.services.access.token_installs import apply_installs
-from acme_manager.services.access.token_validation import (
+from acme_manager.services.access.tokens.installs import apply_installs
+from acme_manager.services.access.tokens.service import MAX_INLINE_PATTERNS, get_token_audit_fields
+from acme_manager.services.access.tokens.validation import (
     check_token_params,
     normalize_token_params,
     reject_view_scope_change,
 )
-from acme_manager.services.access.tokens import MAX_INLINE_PATTERNS, get_token_audit_fields
 from acme_manager.services.impact.model import Impact, build_missing_impact
 from acme_manager.services.impact.updates import analyze_new_rights
 from acme_manager.util.concurrency import run_in_thread_if

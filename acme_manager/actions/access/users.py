@@ -16,8 +16,8 @@ from acme_manager.errors import InvalidRequest, NotAuthenticated
 from acme_manager.http_server.endpoint import get_public_server_url
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.no_proxy import is_local_host
-from acme_manager.services.access.user_management import INVALID_LINK_MESSAGE, ActingAdministrator, UserStatus
-from acme_manager.services.access.users import User, UserRole
+from acme_manager.services.access.users.management import INVALID_LINK_MESSAGE, ActingAdministrator, UserStatus
+from acme_manager.services.access.users.store import User, UserRole
 
 
 class UserResponse(msgspec.Struct, frozen=True, kw_only=True):

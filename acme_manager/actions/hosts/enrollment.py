@@ -31,7 +31,7 @@ from acme_manager.http_server.requests.request import (
 )
 from acme_manager.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
 from acme_manager.services.access.invitations import Invitation
-from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER
+from acme_manager.services.hosts.reports.record import UNVERIFIED_AFTER
 from acme_manager.tls_probe.handshake import is_ip_address
 from acme_manager.util.concurrency import CooperativeIterator
 

@@ -14,7 +14,7 @@ from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.downloads import make_csv_download
 from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES
 from acme_manager.services.catalogue.views import CryptoInventory
-from acme_manager.services.catalogue.weaknesses import count_weaknesses
+from acme_manager.services.reports.weaknesses import count_weaknesses
 
 # A lifetime class excludes the shorter classes, so its label has both bounds.
 _LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLASSES} | {

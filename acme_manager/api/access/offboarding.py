@@ -30,8 +30,8 @@ from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.services.access.access_review import AccessReview
-from acme_manager.services.access.offboarded_users import OffboardingRecord
+from acme_manager.services.access.offboarding.access_review import AccessReview
+from acme_manager.services.access.offboarding.offboarded_users import OffboardingRecord
 from acme_manager.util.concurrency import CooperativeIterator
 
 routes = Blueprint("offboarding", __name__, url_prefix="/api/v1")

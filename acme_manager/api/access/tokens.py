@@ -56,7 +56,7 @@ from acme_manager.http_server.requests.query import SearchParameter, list_sent_p
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
+from acme_manager.services.access.tokens.service import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact
 from acme_manager.services.impact.updates import analyze_new_rights
 from acme_manager.util.concurrency import CooperativeIterator

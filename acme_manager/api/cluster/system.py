@@ -10,7 +10,7 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort
 
-from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.errors import InvalidRequest, StillStarting
 from acme_manager.http_server.openapi import Text, describe_route
 from acme_manager.http_server.requests.query import parse_query
@@ -19,7 +19,7 @@ from acme_manager.http_server.responses.json import build_chunked_response, json
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.services.alerts.forecasts import build_forecast
 from acme_manager.services.catalogue.certificate_metrics import MetricFamily, Series, build_health_series
-from acme_manager.services.health.rollout import is_rollout_exempt_from_isolation
+from acme_manager.services.node_checks.rollout import is_rollout_exempt_from_isolation
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.gzip_parts import compress_with_gzip
 

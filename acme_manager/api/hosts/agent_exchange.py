@@ -20,7 +20,7 @@ from acme_manager.errors import NodeBusy
 from acme_manager.http_server.listener.capacity import ConcurrentRequestLimiter, current_request_limiter
 from acme_manager.http_server.requests.auth import parse_bearer_token
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.agent_streams.streams import AgentStreams, StreamRequest
+from acme_manager.services.hosts.streams.streams import AgentStreams, StreamRequest
 
 # A proxy acknowledges heartbeats even if the host has vanished, so only the next request shows that the agent is alive.
 _MAX_PROXIED_STREAM_SECONDS = 600

@@ -79,9 +79,9 @@ from acme_manager.http_server.responses.json import (
 )
 from acme_manager.services.access.enrollment import build_host_token_purpose
 from acme_manager.services.access.invitations import Invitation
-from acme_manager.services.access.tokens import get_token_audit_fields
-from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.access.tokens.service import get_token_audit_fields
+from acme_manager.services.hosts.reports.record import HostReport
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER
 
 routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")

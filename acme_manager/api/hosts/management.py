@@ -53,9 +53,9 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import NestedPageQuery, PageQuery, Pager, paginate_as_json
 from acme_manager.services.access.install_commands import OpenInstallCommand
-from acme_manager.services.catalogue.host_queries import HostQuery
-from acme_manager.services.catalogue.host_status import HostState, HostStatus
-from acme_manager.services.catalogue.host_summary import describe_host
+from acme_manager.services.hosts.status.evaluator import HostState, HostStatus
+from acme_manager.services.hosts.status.queries import HostQuery
+from acme_manager.services.hosts.status.summary import describe_host
 
 routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
 enrollment_routes = Blueprint("enrollments", __name__, url_prefix="/api/v1/enrollments")

@@ -67,7 +67,7 @@ from acme_manager.http_server.responses.problems import build_problem_response
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.errors import find_certificate_verification_error
 from acme_manager.ports.cluster import TLS_CERTIFICATE_ATTRIBUTE, Cluster
-from acme_manager.services.access.users import parse_user_id
+from acme_manager.services.access.users.store import parse_user_id
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.runtime.readiness import HealthResults

@@ -33,7 +33,7 @@ from acme_manager.http_server.requests.request import (
     describe_client_address,
     get_throttling_source,
 )
-from acme_manager.services.access.users import parse_user_id
+from acme_manager.services.access.users.store import parse_user_id
 
 _log = structlog.get_logger(__name__)
 RouteHandler = Callable[..., Awaitable[Response]]

@@ -22,7 +22,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.errors import ApprovalPending, NodeBusy, NotAuthenticated, StorageUnavailable, Unavailable
 from acme_manager.ports.cluster import Cluster
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.tokens.service import Tokens
 from acme_manager.services.activity.fetches import MANUAL_DOWNLOAD_PROGRAM
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.audit.subjects import AuditSubjects

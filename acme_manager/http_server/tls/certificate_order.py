@@ -23,7 +23,7 @@ from acme_manager.ports.cluster import Cluster
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
-from acme_manager.services.health.file_expiry import CertificateFileExpiryMonitor, CertificateSource
+from acme_manager.services.node_checks.file_expiry import CertificateFileExpiryMonitor, CertificateSource
 from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults

@@ -1,5 +1,5 @@
 """Controls access to the API and the web UI: tokens, owners, teams, approvals and sessions.
 
-Start with `tokens.py`: `Tokens.authenticate` authenticates API clients, and `Tokens.create` shows how a token is built.
-`sessions.py` handles web UI logins.
+Start with `service.py`: `Tokens.authenticate` authenticates API clients, and `Tokens.create` shows how a token is built.
+`service.py` handles web UI logins.
 """

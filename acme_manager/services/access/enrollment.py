@@ -41,12 +41,12 @@ from acme_manager.errors import (
 from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.install_commands import InstallCommandCreator, InstallCommands, get_invitation_origin
 from acme_manager.services.access.invitations import Invitation, InvitationStore
-from acme_manager.services.access.token_installs import find_bound_certificate
-from acme_manager.services.access.tokens import Tokens, build_token_patterns
-from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.access.tokens.installs import find_bound_certificate
+from acme_manager.services.access.tokens.service import Tokens, build_token_patterns
 from acme_manager.services.audit.change import record_system_change
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.hosts.reports.record import HostReport
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
 from acme_manager.storage import keys

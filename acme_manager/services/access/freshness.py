@@ -22,9 +22,9 @@ import trio
 from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.errors import NotAuthenticated, StateNotCurrent, Unavailable
 from acme_manager.ports.cluster import has_responsive_leader
-from acme_manager.services.access.teams import TeamStore
-from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.users import UserDirectory
+from acme_manager.services.access.teams.store import TeamStore
+from acme_manager.services.access.tokens.service import Tokens
+from acme_manager.services.access.users.store import UserDirectory
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.util.coalesced_call import CoalescedCall

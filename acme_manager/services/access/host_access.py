@@ -12,12 +12,12 @@ from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.access.enrollment import HostEnrollment
-from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.access.offboarding.access_history import read_access_history
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.services.hosts.reports.record import HostReport
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import map_concurrently

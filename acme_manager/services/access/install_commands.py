@@ -17,7 +17,7 @@ from acme_manager.domain.access.session import LoginSession, session_from_json, 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.access.invitations import TEAM_FIELD, Invitation, InvitationStore
-from acme_manager.services.access.sessions import WebSessions
+from acme_manager.services.access.sessions.service import WebSessions
 from acme_manager.util.paging import SortKey
 
 

@@ -21,13 +21,13 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound, StateNotCurrent
-from acme_manager.services.access.users import User, UserDirectory
+from acme_manager.services.access.users.store import User, UserDirectory
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.backup.inventory import (
     CERTIFICATES_TITLE,

@@ -10,7 +10,7 @@ from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import NameNotAllowed
-from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 

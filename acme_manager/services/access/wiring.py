@@ -10,25 +10,25 @@ from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.domain.relations import Relation
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration
-from acme_manager.services.access.access_review import AccessReviewer, RevocationAnalyzer
-from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
-from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.api_keys.audit import ApiKeyChangeAuditor
+from acme_manager.services.access.approvals.workflow import Approvals
 from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.install_commands import InstallCommands
 from acme_manager.services.access.invitations import InvitationStore
-from acme_manager.services.access.offboarded_users import OffboardedUsers
-from acme_manager.services.access.offboarding import PENDING_OFFBOARDINGS, Offboarding
-from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.offboarding.access_review import AccessReviewer, RevocationAnalyzer
+from acme_manager.services.access.offboarding.offboarded_users import OffboardedUsers
+from acme_manager.services.access.offboarding.service import PENDING_OFFBOARDINGS, Offboarding
 from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.access.restore_review import RestoreReviews
-from acme_manager.services.access.sessions import WebSessions
-from acme_manager.services.access.team_deletion import TeamDeletion
-from acme_manager.services.access.teams import TeamStore
-from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
-from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.user_management import UserManagement, UserStatus
-from acme_manager.services.access.users import User, UserDirectory
+from acme_manager.services.access.sessions.service import WebSessions
+from acme_manager.services.access.teams.deletion import TeamDeletion
+from acme_manager.services.access.teams.owners import OwnerDirectory
+from acme_manager.services.access.teams.store import TeamStore
+from acme_manager.services.access.tokens.cleanup import ExpiredTokenCleaner
+from acme_manager.services.access.tokens.service import Tokens
+from acme_manager.services.access.users.management import UserManagement, UserStatus
+from acme_manager.services.access.users.store import User, UserDirectory
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore

@@ -1,1 +1,1 @@
-"""Recent events, and their subscribers: attempts, worker runs, fetches, reports of hosts."""
+"""Recent events, and their subscribers: attempts, worker runs and downloads."""

@@ -10,14 +10,14 @@ import trio
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_changes import HostChanges
-from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
 from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.activity.signals import UiChangeNotifier
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.discovery.wiring import build_discovery_inventory
+from acme_manager.services.hosts.reports.changes import HostChanges
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
 

@@ -11,9 +11,9 @@ import trio
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import OwnerFilter, Reader
 from acme_manager.domain.health.health import HealthTotals
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import OwnerFilter, Reader
 from acme_manager.services.alerts.blocked_renewals import add_blocked_renewals
 from acme_manager.services.alerts.forecasts import build_forecast
 from acme_manager.services.alerts.grouping import iter_cases

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from acme_manager.domain.access.approval import ApprovalRequest, ApprovalStatus
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Subject, Visibility
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.approvals.workflow import Approvals
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.util.concurrency import CooperativeIterator
 

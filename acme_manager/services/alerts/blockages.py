@@ -9,8 +9,8 @@ from itertools import chain
 import attrs
 
 from acme_manager.dns.challenge import is_within_zone
+from acme_manager.domain.alerts.problem import Blockage, Problem
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.problems.problem import Blockage, Problem
 from acme_manager.services.alerts.system import SystemAlertContext
 
 KeyedBlockage = tuple[str, Blockage]  # with the key of its problem

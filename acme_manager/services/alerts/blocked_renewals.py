@@ -10,16 +10,16 @@ from typing import cast
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.silence import compute_subject_digest
+from acme_manager.domain.alerts.visibility import ANY_OWNER, Reader, Subject, Visibility, can_see
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url, format_certificate_title
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.reasons import ReasonCode
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import ANY_OWNER, Reader, Subject, Visibility, can_see
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.problem_list import ProblemList

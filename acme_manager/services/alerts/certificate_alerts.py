@@ -8,14 +8,14 @@ from datetime import datetime, timedelta
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
 from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.orders.causes import FailureRecovery
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.certificate_fix import CertificateFixes

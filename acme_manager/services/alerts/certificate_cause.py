@@ -8,11 +8,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.problem import Fix, FixStep, Problem
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
-from acme_manager.domain.problems.problem import Fix, FixStep, Problem
-from acme_manager.domain.problems.visibility import Reader
 from acme_manager.services.alerts.certificate_fix import prepend_blocker, prepend_steps
 from acme_manager.services.alerts.grouping import CertificateCase, iter_cases
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources

@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterator, Mapping
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
+from acme_manager.domain.alerts.problem import Blockage, Fix, FixStep, Problem
+from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import (
     REQUESTED_RENEWAL_REASON_PREFIX,
@@ -16,8 +18,6 @@ from acme_manager.domain.health.condition import (
     ConditionRemedy,
 )
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
-from acme_manager.domain.problems.problem import Blockage, Fix, FixStep, Problem
-from acme_manager.domain.problems.visibility import Subject
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.credentials_fix import (

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
-from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts.grouping import CertificateCase, issuer_wide_cause
-from acme_manager.services.catalogue.host_problems import HostFacts, HostProblemKind
+from acme_manager.services.hosts.status.problems import HostFacts, HostProblemKind
 
 _RENEWAL_KIND = "renewal"
 _REPLACEMENT_KIND = "replacement"

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from acme_manager.config.model import AUTO, Config
 from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
+from acme_manager.domain.alerts.problem import Fix
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.health.condition import CertificateCondition
-from acme_manager.domain.problems.problem import Fix
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import DnsCredentialsMissing, InvalidRequest
 from acme_manager.services.alerts.system import SystemAlertContext

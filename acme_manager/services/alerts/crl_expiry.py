@@ -12,7 +12,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_host_page_url
 from acme_manager.domain.hosts.installed_crl import describe_expiry
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.services.catalogue.host_status import HostStatus, parse_host_alert_owner
+from acme_manager.services.hosts.status.evaluator import HostStatus, parse_host_alert_owner
 
 
 def build_crl_expiry_alert(issuer: str, hosts: Sequence[HostStatus], host_count: int) -> Alert:

@@ -15,13 +15,13 @@ from typing import cast
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.discovery.discovered import format_source
 from acme_manager.domain.health.health import HealthLevel, SubjectKind
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.discovery.expiry import ExpiringCertificates

@@ -7,10 +7,10 @@ from datetime import datetime
 from functools import partial
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert, build_endpoint_alert_key
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind, evaluate_health
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import Reader, Subject
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.util.concurrency import CooperativeIterator

@@ -15,16 +15,16 @@ from acme_manager.domain.alerts.forecast import (
     PredictedOutage,
 )
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
 from acme_manager.domain.health.health import Health, HealthProblem, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
-from acme_manager.domain.problems.visibility import Reader
 from acme_manager.services.alerts.crl_expiry import explain_crl_outage
 from acme_manager.services.alerts.health_report import HealthReport
 from acme_manager.services.alerts.node_state import ProblemSources
 from acme_manager.services.alerts.obstacles import RenewalObstacleTracker
-from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX, parse_host_alert_owner
+from acme_manager.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_owner
 from acme_manager.util.concurrency import CooperativeIterator
 
 

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import attrs
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import can_see
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.health import (
     PROBLEM_LEVELS,
@@ -17,12 +19,10 @@ from acme_manager.domain.health.health import (
     HealthTotals,
     SubjectKind,
 )
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import can_see
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.rule import FAILED_RULE_CODE
-from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.row import CatalogueRow
+from acme_manager.services.hosts.status.index import HostIndex
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import KeyedRow, SortKey, sort_with_keys
 

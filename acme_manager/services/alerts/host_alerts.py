@@ -12,15 +12,15 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.active_alert import ActiveAlert
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import NEVER
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
-from acme_manager.domain.problems.active_alert import ActiveAlert
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 from acme_manager.domain.times import parse_timestamp
@@ -29,20 +29,20 @@ from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.recovery import find_recovering_certificates
-from acme_manager.services.catalogue.host_index import HostGroupKey, HostIndex
-from acme_manager.services.catalogue.host_problems import (
-    HostFacts,
-    HostProblemKind,
-    iter_host_problems,
-)
-from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM, HostRow
-from acme_manager.services.catalogue.host_status import (
+from acme_manager.services.hosts.status.evaluator import (
     REVOKED_ACCESS_RUNBOOK_KEY,
     HostDeployment,
     HostState,
     HostStatus,
 )
-from acme_manager.services.catalogue.host_texts import describe_deployment_problems
+from acme_manager.services.hosts.status.index import HostGroupKey, HostIndex
+from acme_manager.services.hosts.status.problems import (
+    HostFacts,
+    HostProblemKind,
+    iter_host_problems,
+)
+from acme_manager.services.hosts.status.row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM, HostRow
+from acme_manager.services.hosts.status.texts import describe_deployment_problems
 from acme_manager.util.concurrency import CooperativeIterator
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.service_manager import adapt_server_commands
 from acme_manager.services.alerts.system import SystemAlertContext
 

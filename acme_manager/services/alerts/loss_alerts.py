@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Subject
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.object_ids import shorten_id
 from acme_manager.services.alerts.node_state import NodeState

@@ -12,10 +12,10 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.alerts.system import iter_dependency_blockages
 from acme_manager.services.state.tables import NodeAttribute

@@ -9,10 +9,10 @@ from weakref import WeakKeyDictionary
 import attrs
 
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import OwnerFilter, Reader, Subject, can_see
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, Subject, can_see
 from acme_manager.ports.acme_clients import AcmeClientQueries
-from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.approvals.workflow import Approvals
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.grouping import CertificateCase
@@ -21,14 +21,14 @@ from acme_manager.services.alerts.system import (
     SystemAlertContext,
 )
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.host_index import HostGroupKey
-from acme_manager.services.catalogue.host_row import HostRow
-from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.services.hosts.status.index import HostGroupKey
+from acme_manager.services.hosts.status.row import HostRow
 from acme_manager.services.impact.holders import HolderFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 

@@ -9,16 +9,16 @@ from collections.abc import Collection, Container, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.silence import Silence, find_covering_silence
+from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, can_see
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
-from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import OwnerFilter, Reader, can_see
 from acme_manager.services.alerts.compatibility import list_host_notification_parts
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.problem_list import ProblemList
-from acme_manager.services.catalogue.host_problems import HostFacts
+from acme_manager.services.hosts.status.problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_TEXTS_PER_NOTIFICATION = 5

@@ -9,13 +9,13 @@ from datetime import UTC, datetime
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import ANY_OWNER, Reader, Subject, can_see
 from acme_manager.domain.health.health import Health, HealthReason
 from acme_manager.domain.health.reasons import ReasonCode, RenewalObstacle, iter_obstacle_reasons
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import ANY_OWNER, Reader, Subject, can_see
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.services.activity.fetches import CertificateFetchLog

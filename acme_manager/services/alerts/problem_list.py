@@ -10,10 +10,10 @@ from datetime import datetime
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import ActiveAlert
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.silence import AlertSubject, compute_subject_digest
-from acme_manager.domain.problems.active_alert import ActiveAlert
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import Reader, can_see
+from acme_manager.domain.alerts.visibility import Reader, can_see
 from acme_manager.util.concurrency import CooperativeIterator
 
 _AlertKey = tuple[str, str]  # the group of the root, and a receiver's share of the alert

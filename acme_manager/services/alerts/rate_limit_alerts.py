@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
-from acme_manager.domain.problems.problem import Fix, Problem
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.node_state import NodeState
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX

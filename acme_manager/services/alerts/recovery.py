@@ -8,7 +8,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.catalogue.host_status import HostStatus
+from acme_manager.services.hosts.status.evaluator import HostStatus
 
 _MAX_DEPLOYMENT_TIME = timedelta(minutes=5)
 

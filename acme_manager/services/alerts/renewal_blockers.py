@@ -10,10 +10,10 @@ from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
     NEVER,
 )
+from acme_manager.domain.alerts.problem import ALREADY_BROKEN, Blockage, Problem
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, get_pause_end
 from acme_manager.domain.limits.ca_rate_limits import RenewalExemption
-from acme_manager.domain.problems.problem import ALREADY_BROKEN, Blockage, Problem
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.blockages import BlockageIndex
 from acme_manager.services.alerts.system import (

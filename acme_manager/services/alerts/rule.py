@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 import attrs
 import structlog
 
+from acme_manager.domain.alerts.problem import Blockage, Problem
 from acme_manager.domain.alerts.runbook import find_runbook_entry
-from acme_manager.domain.problems.problem import Blockage, Problem
-from acme_manager.domain.problems.visibility import Subject, Visibility
+from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.errors import Unavailable
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState, ProblemSources

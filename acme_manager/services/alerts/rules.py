@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import Subject
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.services.alerts import system
 from acme_manager.services.alerts.approval_alerts import find_approval_requests, find_pending_acme_clients
 from acme_manager.services.alerts.causes.linker import link_causes

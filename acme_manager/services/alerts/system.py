@@ -12,16 +12,16 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES, ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.problem import Blockage, Fix, Problem, Symptoms
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import PRIVATE_CA
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Blockage, Fix, Problem, Symptoms
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
@@ -31,7 +31,7 @@ from acme_manager.observability.recent_warnings import LoggedWarning
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.ring.seeds import parse_seed
-from acme_manager.services.access.offboarded_users import OffboardedUsers
+from acme_manager.services.access.offboarding.offboarded_users import OffboardedUsers
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor

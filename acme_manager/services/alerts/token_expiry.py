@@ -18,10 +18,10 @@ from acme_manager.domain.access.token import (
     is_credential_expiring_soon,
     parse_token_expiry,
 )
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.object_ids import append_owner
 from acme_manager.services.alerts.node_state import NodeState

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Token, has_token_expired
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Subject
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.node_state import NodeState

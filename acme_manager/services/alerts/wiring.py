@@ -19,10 +19,10 @@ from acme_manager.services.certificate_store.shared_names import SharedNameMonit
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
-from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.impact.holders import HolderFinder
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.services.node_checks.wiring import HealthServices
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.cache import ExpiringCache

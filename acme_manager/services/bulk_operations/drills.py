@@ -25,7 +25,7 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.ports.clock import Clock
-from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.state.state import ClusterState
 
 

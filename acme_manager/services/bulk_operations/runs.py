@@ -36,12 +36,12 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.observability.metrics import METRIC_PREFIX
-from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
 from acme_manager.services.audit.certificates import describe_operation_origin
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress, BulkProgressTracker
 from acme_manager.services.certificates.wiring import CertificateServices
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.renewal.renewals import RenewalScheduler
 from acme_manager.services.runtime.dependencies import NodeDeps

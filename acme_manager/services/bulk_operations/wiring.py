@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.services.bulk_operations.preview import BulkOperationPreviewer
 from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
 from acme_manager.services.certificates.wiring import CertificateServices
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders.open_orders import OpenOrders

@@ -1,1 +1,1 @@
-"""Presents all certificates and hosts as searchable tables, statistics, reports and metrics."""
+"""Presents all certificates as searchable tables, statistics and metrics."""

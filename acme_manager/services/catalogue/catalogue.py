@@ -44,10 +44,8 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.expiry import ExpirySummary, summarize_expiry
 from acme_manager.services.catalogue.health_index import CertificateHealthIndex, ObstacleSource, ReasonSource
-from acme_manager.services.catalogue.host_indexes import HostIndexes
 from acme_manager.services.catalogue.problem_selection import MAX_PROBLEMS_PER_PAGE, select_problem_rows
 from acme_manager.services.catalogue.row import (
     SORT_KEYS,
@@ -74,6 +72,8 @@ from acme_manager.services.catalogue.views import (
     search_catalogue_rows,
 )
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.services.hosts.status.indexes import HostIndexes
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.queues import DelayQueue, KeyBacklog

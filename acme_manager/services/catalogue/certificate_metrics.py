@@ -48,11 +48,11 @@ from acme_manager.services.activity.counters import (
     CertificateEventCounts,
     Labels,
 )
-from acme_manager.services.activity.deployment_totals import HostDeploymentCounts
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
-from acme_manager.services.catalogue.host_crls import HostCrl
 from acme_manager.services.catalogue.sample_blocks import SampleBlocks
+from acme_manager.services.hosts.reports.deployment_totals import HostDeploymentCounts
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.services.hosts.status.crls import HostCrl
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import CooperativeIterator

@@ -16,9 +16,9 @@ from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import CertificateCondition, ConditionInputs
 from acme_manager.domain.health.health import HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.reasons import list_certificate_reasons
-from acme_manager.services.catalogue.host_index import HostIndex
-from acme_manager.services.catalogue.host_indexes import HostIndexes
 from acme_manager.services.catalogue.row import CatalogueRow
+from acme_manager.services.hosts.status.index import HostIndex
+from acme_manager.services.hosts.status.indexes import HostIndexes
 from acme_manager.services.runtime.queues import DelayQueue
 from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.concurrency import CooperativeIterator

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from acme_manager.ports.clock import Clock
-from acme_manager.services.activity.host_reports import HostReportRegistry
-from acme_manager.services.catalogue.host_crls import (
+from acme_manager.services.catalogue.sample_blocks import SampleBlocks
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.services.hosts.status.crls import (
     HostCrl,
     has_agent_stopped_reporting,
     iter_crl_transition_times,
     list_most_urgent_crls,
 )
-from acme_manager.services.catalogue.sample_blocks import SampleBlocks
 from acme_manager.services.runtime.transitions import TransitionSchedule
 from acme_manager.util.concurrency import PeriodicYielder
 

@@ -10,10 +10,10 @@ from acme_manager.build import AgentPackageRepository
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
-from acme_manager.services.catalogue.host_indexes import HostIndexes
-from acme_manager.services.catalogue.host_status import HostEvaluator
-from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.services.hosts.status.evaluator import HostEvaluator
+from acme_manager.services.hosts.status.indexes import HostIndexes
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 

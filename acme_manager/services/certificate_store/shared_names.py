@@ -13,12 +13,12 @@ from datetime import timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.audit.entries import with_typed_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Subject, Visibility
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.audit.log import AuditLog

@@ -15,7 +15,7 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.teams.owners import OwnerDirectory
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import map_concurrently

@@ -35,11 +35,11 @@ from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
 from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.services.access.teams import TeamStore
-from acme_manager.services.access.token_lifetime import check_token_lifetime
-from acme_manager.services.access.token_update_fields import list_changed_token_fields
-from acme_manager.services.access.token_validation import normalize_token_params
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.teams.store import TeamStore
+from acme_manager.services.access.tokens.lifetime import check_token_lifetime
+from acme_manager.services.access.tokens.service import Tokens
+from acme_manager.services.access.tokens.update_fields import list_changed_token_fields
+from acme_manager.services.access.tokens.validation import normalize_token_params
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.limits.order_limits import OrderRateLimiter

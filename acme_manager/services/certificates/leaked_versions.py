@@ -14,8 +14,8 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.cluster import formats
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.versions import CertificateVersion
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps

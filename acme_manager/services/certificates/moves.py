@@ -25,15 +25,15 @@ from acme_manager.domain.certificates.identity import is_same_certificate, with_
 from acme_manager.domain.certificates.issued import detach_from_storage_path
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
-from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.restore_review import RestoreReviews
+from acme_manager.services.access.teams.owners import OwnerDirectory
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.archive import CertificateArchive
 from acme_manager.services.certificate_store.versions import LoadedVersion
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.pending_moves import PendingMove, PendingMoves
+from acme_manager.services.hosts.reports.record import HostReport
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.preflight.validation import check_certificate_name, check_new_certificate_id
 from acme_manager.services.runtime.dependencies import NodeDeps

@@ -45,9 +45,9 @@ from acme_manager.errors import (
     RateLimited,
     Unavailable,
 )
-from acme_manager.services.access.approval_store import RETENTION
-from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.access.sessions import WebSessions
+from acme_manager.services.access.approvals.store import RETENTION
+from acme_manager.services.access.approvals.workflow import Approvals
+from acme_manager.services.access.sessions.service import WebSessions
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificates.actions import CertificateService

@@ -11,7 +11,6 @@ from acme_manager.errors import AcmeManagerError
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.takeover import TakeoverGuard
 from acme_manager.services.access.wiring import AccessServices
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.certificates.abandoned_attempts import AbandonedAttemptResolver
@@ -31,6 +30,7 @@ from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.pending_moves import PendingMoves
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.services.certificates.restoration import RestorationService
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.issuing import IssuanceService

@@ -17,7 +17,10 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
@@ -32,14 +35,11 @@ from acme_manager.domain.dane import (
 )
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Fix, Problem
-from acme_manager.domain.problems.visibility import Reader, Subject, Visibility
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.orders.key_reuse import KeyDecision, KeyReusePolicy
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps

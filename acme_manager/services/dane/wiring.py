@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.dane.tlsa_monitor import CHECK_INTERVAL_SECONDS, TlsaMonitor
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import WakeupEvent

@@ -24,7 +24,7 @@ from acme_manager.domain.versions.model import FlawKind, Verdict
 from acme_manager.object_ids import shorten_id
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_report_record import HostReport
+from acme_manager.services.hosts.reports.record import HostReport
 from acme_manager.services.impact.effects import (
     EFFECTS,
     REVOKED_UNTIL_NEXT_RUN,

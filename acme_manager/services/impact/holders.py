@@ -25,8 +25,8 @@ from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
-from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER, HostReport
-from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.impact.effects import Outage
 from acme_manager.services.impact.model import Dependent, DependentKind
 from acme_manager.services.state.references import ReferenceIndex

@@ -27,8 +27,8 @@ from acme_manager.domain.versions.check import check_version, read_leaf_names
 from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind, IssuingCa, Verdict
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.impact.effects import get_outages
 from acme_manager.services.impact.holders import MonitoredEndpoints
 from acme_manager.services.impact.model import ImpactAction

@@ -1,4 +1,4 @@
-"""The status of each issuer. health/issuers.py runs the checks, and health/issuer_exchange.py shares the results."""
+"""The status of each issuer. node_checks/issuers.py runs the checks, and node_checks/issuer_exchange.py shares the results."""
 
 from __future__ import annotations
 

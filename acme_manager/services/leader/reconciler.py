@@ -27,8 +27,8 @@ from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.access.restore_review import RestoreReviews
-from acme_manager.services.access.teams import TEAMS
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.teams.store import TEAMS
+from acme_manager.services.access.tokens.service import Tokens
 from acme_manager.services.backup.inventory import compare_inventories, group_differences
 from acme_manager.services.certificates.deletion import RemovalKind
 from acme_manager.services.certificates.wiring import CertificateServices

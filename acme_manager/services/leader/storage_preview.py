@@ -7,7 +7,7 @@ import trio
 
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.errors import AcmeManagerError
-from acme_manager.services.access.token_writer import is_same_token
+from acme_manager.services.access.tokens.writer import is_same_token
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.leader.token_reconciler import list_token_secret_paths, read_latest_token_secret
 from acme_manager.services.runtime.dependencies import NodeDeps

@@ -16,8 +16,8 @@ from acme_manager.errors import (
     StorageDenied,
 )
 from acme_manager.ports.storage import Storage, VersionedValue
-from acme_manager.services.access.token_writer import is_same_token, purge_removed_token, sort_paths_newest_first
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.tokens.service import Tokens
+from acme_manager.services.access.tokens.writer import is_same_token, purge_removed_token, sort_paths_newest_first
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys

@@ -21,6 +21,7 @@ from acme_manager.config.model import CRITICAL_ONLY, NotificationReceiver
 from acme_manager.domain.access.patterns import NamePatternMatcher
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import OwnerFilter
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.schedule import (
@@ -43,7 +44,6 @@ from acme_manager.domain.notifications.schedule import (
     prune_lagging_targets,
     track_active_alerts,
 )
-from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.services.alerts.alerts import AlertCollector

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import attrs
 
 from acme_manager.domain.alerts.silence import AlertSubject, Silence
+from acme_manager.domain.alerts.visibility import OwnerFilter
 from acme_manager.domain.audit.actions import WORSE_ALERT_DETAIL_PREFIX
-from acme_manager.domain.problems.visibility import OwnerFilter
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.services.alerts.compatibility import get_silence_scope_before_format_29
 from acme_manager.services.alerts.problem_list import ProblemList

@@ -10,7 +10,7 @@ from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.audit.log import AuditLog
-from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX, parse_host_alert_key
+from acme_manager.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_key
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore

@@ -18,8 +18,8 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)

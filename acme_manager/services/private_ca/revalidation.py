@@ -22,9 +22,9 @@ from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.errors import IssuanceFailed, StorageDenied, Unavailable
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState
 from acme_manager.services.renewal.crls import CrlRevocationChecker

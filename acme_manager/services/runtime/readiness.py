@@ -46,7 +46,7 @@ class NodeHealthChecker:
         For pages, which must not wait for unavailable storage.
         """
         self.rollout_error: str | None = "this node has just started"
-        """Why a rollout must not stop the next node yet, or None (services/health/rollout.py)."""
+        """Why a rollout must not stop the next node yet, or None (services/node_checks/rollout.py)."""
         self.is_stopping = False
 
     async def refresh(self) -> bool:

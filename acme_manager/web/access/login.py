@@ -45,7 +45,7 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
-from acme_manager.services.access.users import parse_user_id
+from acme_manager.services.access.users.store import parse_user_id
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from acme_manager.web.rendering.forms import Form, check_csrf_token, form_handler, read_same_origin_form
 from acme_manager.web.rendering.page import redirect_to, render_page

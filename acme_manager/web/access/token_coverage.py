@@ -18,7 +18,7 @@ from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.access.tokens import build_token_patterns
+from acme_manager.services.access.tokens.service import build_token_patterns
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_LISTED_CERTIFICATES = 8

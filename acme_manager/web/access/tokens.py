@@ -44,10 +44,10 @@ from acme_manager.http_server.endpoint import current_server_endpoint
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.object_ids import DEFAULT_OWNER
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
-from acme_manager.services.access.token_installs import apply_installs
-from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, get_sent_installs, token_to_params
-from acme_manager.services.access.token_validation import normalize_token_params
-from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
+from acme_manager.services.access.tokens.installs import apply_installs
+from acme_manager.services.access.tokens.service import compute_secret_version, compute_token_version
+from acme_manager.services.access.tokens.update_fields import ALL_TOKEN_FIELDS, get_sent_installs, token_to_params
+from acme_manager.services.access.tokens.validation import normalize_token_params
 from acme_manager.services.impact.model import Impact, ImpactAction
 from acme_manager.token_scopes import SCOPE_DESCRIPTIONS
 from acme_manager.web.access.form_owner import get_owner_choices, parse_form_owner

@@ -6,12 +6,12 @@ import msgspec
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import build_reader
+from acme_manager.domain.alerts.active_alert import ActiveAlert, describe_who_can_fix
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.alerts.visibility import can_see
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.health.status import select_main_reason
-from acme_manager.domain.problems.active_alert import ActiveAlert, describe_who_can_fix
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import can_see
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.obstacles import HIDDEN_KEY

@@ -40,6 +40,7 @@ from acme_manager.actions.certificates.private_keys import (
 from acme_manager.actions.endpoints import list_certificate_endpoints
 from acme_manager.actions.health import make_health_adapter
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.problem import FixStep
 from acme_manager.domain.certificates.certificate import (
     ADDITIONAL_FIELDS,
     Certificate,
@@ -53,7 +54,6 @@ from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.domain.orders.http_challenge import describe_challenge
-from acme_manager.domain.problems.problem import FixStep
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
 from acme_manager.domain.versions.check import EXPIRED_VERSION_WARNING
 from acme_manager.errors import (

@@ -55,11 +55,11 @@ from acme_manager.errors import (
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.object_ids import name_after_domain
 from acme_manager.services.access.host_access import HostToken
-from acme_manager.services.catalogue.host_queries import DeploymentPage
 from acme_manager.services.certificate_store.archive import (
     compute_deletion_id,
 )
 from acme_manager.services.certificates.choices import RequestFormChoices
+from acme_manager.services.hosts.status.queries import DeploymentPage
 from acme_manager.services.impact.model import Impact, ImpactAction
 from acme_manager.services.impact.updates import analyze_certificate_update, report_dropped_names
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr

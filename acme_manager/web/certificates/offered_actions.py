@@ -8,9 +8,9 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import can_move_from_issuer
 from acme_manager.actions.certificates.private_keys import explain_unavailable_key
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.problem import Fix, FixStep
 from acme_manager.domain.certificates.certificate import is_server_certificate
 from acme_manager.domain.health.certificate_status import DeploymentState
-from acme_manager.domain.problems.problem import Fix, FixStep
 from acme_manager.services.catalogue.views import CatalogueEntry
 
 

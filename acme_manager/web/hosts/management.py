@@ -53,9 +53,9 @@ from acme_manager.http_server.middleware import with_audit_action
 from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import stream_json_list
-from acme_manager.services.access.tokens import compute_secret_version
-from acme_manager.services.catalogue.host_queries import HostQuery
-from acme_manager.services.catalogue.host_status import HostState
+from acme_manager.services.access.tokens.service import compute_secret_version
+from acme_manager.services.hosts.status.evaluator import HostState
+from acme_manager.services.hosts.status.queries import HostQuery
 from acme_manager.web.access.viewer import get_current_viewer, reauthenticate_viewer
 from acme_manager.web.hosts.rows import build_host_row, can_submit_host_forms
 from acme_manager.web.rendering.features import get_features_in_use

@@ -9,8 +9,8 @@ from acme_manager.actions.hosts.management import can_change_hosts
 from acme_manager.build import is_older_version
 from acme_manager.domain.health.status import Status
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.catalogue.host_status import HostStatus
-from acme_manager.services.catalogue.host_summary import describe_host, list_host_problem_statuses
+from acme_manager.services.hosts.status.evaluator import HostStatus
+from acme_manager.services.hosts.status.summary import describe_host, list_host_problem_statuses
 
 
 class HostRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -28,20 +28,20 @@ from acme_manager.actions.silences import (
     find_silences_by_alert_id,
 )
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.alert import Alert, get_page_name
 from acme_manager.domain.alerts.explanation import AlertExplanation, explain_alert, explain_condition
 from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.problem import Fix, FixStep, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import Silence
+from acme_manager.domain.alerts.visibility import Subject, can_fix, can_see
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     build_certificate_query_params,
     build_page_url,
 )
-from acme_manager.domain.problems.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
-from acme_manager.domain.problems.problem import Fix, FixStep, Problem
-from acme_manager.domain.problems.visibility import Subject, can_fix, can_see
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED

@@ -51,14 +51,14 @@ from acme_manager.services.alerts.certificate_alerts import get_certificate_grou
 from acme_manager.services.alerts.grouping import (
     CertificateCase,
 )
-from acme_manager.services.catalogue.host_queries import DeploymentPage
-from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.services.catalogue.views import (
     CatalogueEntry,
     CatalogueQuery,
     DashboardOverview,
     IssuanceAttemptEntry,
 )
+from acme_manager.services.hosts.status.evaluator import HostState
+from acme_manager.services.hosts.status.queries import DeploymentPage
 from acme_manager.services.installation_size import LARGE_FROM_CERTIFICATES
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 from acme_manager.web.access.viewer import get_current_viewer

@@ -13,8 +13,8 @@ from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.certificates.key_labels import normalize_key_type
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.catalogue.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
 from acme_manager.services.catalogue.row import AUTOMATION_LEVELS
+from acme_manager.services.reports.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
 from acme_manager.web.access.viewer import require_admin_or_auditor
 from acme_manager.web.rendering.page import render_page
 

@@ -66,8 +66,8 @@ async def test_heartbeats_and_changes_reach_the_agent_through_a_proxy(proxy, cha
 
 
 async def test_node_closes_the_stream_of_a_host_that_vanishes_without_closing_its_connection(monkeypatch):
-    monkeypatch.setattr("acme_manager.services.agent_streams.streams.HEARTBEAT_INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr("acme_manager.services.agent_streams.streams._BATCH_SECONDS", 0.01)
+    monkeypatch.setattr("acme_manager.services.hosts.streams.streams.HEARTBEAT_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("acme_manager.services.hosts.streams.streams._BATCH_SECONDS", 0.01)
     async with open_server(ConnectionTimeouts(acknowledgement=0.5, drain=1)) as server:
         connection = await server.connect()
         await connection.send_all(

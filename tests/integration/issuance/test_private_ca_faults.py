@@ -24,7 +24,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import CertificateRejected, PrivateCaFault
-from acme_manager.services.health.issuers import IssuerHealthChecker
+from acme_manager.services.node_checks.issuers import IssuerHealthChecker
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine, open_pki_site

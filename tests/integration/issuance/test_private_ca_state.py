@@ -16,7 +16,7 @@ from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.errors import CertificateRejected, Conflict, IssuanceFailed, NameOnHold, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.health.issuers import IssuerHealthChecker
+from acme_manager.services.node_checks.issuers import IssuerHealthChecker
 from acme_manager.services.private_ca import revalidation
 from acme_manager.services.private_ca.offline_changes import (
     create_intermediate_csr,

@@ -19,10 +19,10 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from trio._core import _run as scheduler
 
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.problems.visibility import Reader
 from acme_manager.errors import AcmeManagerError, CertificateExists, IssuerRateLimited, StillStarting, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.alerts.forecasts import build_forecast

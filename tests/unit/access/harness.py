@@ -45,9 +45,9 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams, Tok
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.access.install_commands import InstallCommandCreator
-from acme_manager.services.access.tokens import compute_secret_version
-from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.access.tokens.service import compute_secret_version
 from acme_manager.services.certificate_store.archive import compute_deletion_id
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.web.access.viewer import SESSION_COOKIE

@@ -12,7 +12,7 @@ from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.access_history import read_access_history
+from acme_manager.services.access.offboarding.access_history import read_access_history
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr

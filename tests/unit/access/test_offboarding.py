@@ -22,7 +22,7 @@ from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.errors import AccessDenied, Conflict, LoginDenied, StorageUnavailable
-from acme_manager.services.access.access_history import AccessHistory
+from acme_manager.services.access.offboarding.access_history import AccessHistory
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
@@ -497,7 +497,7 @@ async def test_offboarding_page_lists_the_settings_that_a_person_has_saved(monke
     async def read_history(_audit, person):
         return AccessHistory(person=person, changed_settings={("Issuer", "ca"), ("Notification receiver", "<chat>")})
 
-    monkeypatch.setattr("acme_manager.services.access.access_review.read_access_history", read_history)
+    monkeypatch.setattr("acme_manager.services.access.offboarding.access_review.read_access_history", read_history)
     async with open_site() as site:
         page = await (await administrator(site.api)).get("user-offboard?user=ann")
     assert "Issuer: ca" in page.id("changed-settings").text

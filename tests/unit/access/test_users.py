@@ -20,8 +20,8 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.services.access.invitations import InvitationStore
-from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.user_management import UserManagement
+from acme_manager.services.access.tokens.service import Tokens
+from acme_manager.services.access.users.management import UserManagement
 from tests.fakes.storage import MemoryStorage
 from tests.support.admin_cli import run_cli
 from tests.unit.access.credential_model import OIDC, STORAGE_PREFIXES, bearer_headers
@@ -136,7 +136,7 @@ async def test_review_lists_the_invitees_of_a_removed_invitee():
 
 
 async def test_chain_of_inviters_is_limited(monkeypatch):
-    monkeypatch.setattr("acme_manager.services.access.users._MAX_INVITERS", 1)
+    monkeypatch.setattr("acme_manager.services.access.users.store._MAX_INVITERS", 1)
     async with open_api() as api:
         key = await accept(api, await invite(api, "anna"))
         assert "config.yml" in str(await call(api, "POST", "/users", {"name": "ben"}, key=key, status=409))

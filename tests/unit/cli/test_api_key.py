@@ -13,7 +13,7 @@ import yaml
 
 from acme_manager.cli import api_key
 from acme_manager.domain.access.token import hash_secret
-from acme_manager.services.access.users import USERS
+from acme_manager.services.access.users.store import USERS
 from acme_manager.storage import vault
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.collections.samples.users import make_user

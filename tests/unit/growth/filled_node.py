@@ -31,8 +31,8 @@ from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblem
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.errors import ApprovalPending
-from acme_manager.services.access.user_management import MAX_USERS
-from acme_manager.services.access.users import InvitationLink, User, UserRole
+from acme_manager.services.access.users.management import MAX_USERS
+from acme_manager.services.access.users.store import InvitationLink, User, UserRole
 from acme_manager.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.harness import ADMIN, Api

@@ -17,8 +17,8 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.text.go_json import stream_json_array, stream_object_with_list
 from acme_manager.errors import NameNotAllowed, RateLimited
 from acme_manager.services.access.install_commands import InstallCommandCreator
-from acme_manager.services.catalogue import host_index
 from acme_manager.services.certificates import deleted_counts
+from acme_manager.services.hosts.status import index as host_index
 from acme_manager.util.concurrency import run_in_thread_if
 from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem

@@ -12,7 +12,7 @@ from acme_manager.ring.election.fence import FenceRecord
 from acme_manager.ring.protocol.meta import UNKNOWN_ORIGIN, ClusterOrigin, encode_meta
 from acme_manager.ring.storage_guard.identity import StorageIdentity, StorageWatermark
 from acme_manager.ring.types import Member
-from acme_manager.services.health.monitors import check_foreign_cluster_nodes
+from acme_manager.services.node_checks.monitors import check_foreign_cluster_nodes
 from tests.fakes.fences import MemoryFence
 from tests.unit.ring.harness import Harness, Running, restart, until, virtually
 

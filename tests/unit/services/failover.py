@@ -9,7 +9,7 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode

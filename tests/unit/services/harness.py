@@ -25,11 +25,10 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
-from acme_manager.services.access.owners import OwnerDirectory
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.teams.owners import OwnerDirectory
+from acme_manager.services.access.tokens.service import Tokens
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog, AuditMetrics
 from acme_manager.services.audit.subjects import AuditSubjects
 from acme_manager.services.bulk_operations.actions import BulkOperations
@@ -37,6 +36,7 @@ from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.collections.synchronizer import CollectionDeps
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
 from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from acme_manager.errors import IssuerUnavailable, NoQuorum, NotAuthenticated, NotFound, RateLimited
 from acme_manager.services.access.invitations import InvitationStore
-from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
+from acme_manager.services.access.tokens.cleanup import ExpiredTokenCleaner
 from acme_manager.services.leader.differences import StorageResyncResult, StorageRollbackTracker
 from acme_manager.services.limits.order_limits import RequestLimit, count_order
 from tests.fakes.ca import MemoryCa

@@ -29,8 +29,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.services.catalogue.host_status import build_host_alert_key
 from acme_manager.services.certificate_store.pending_csrs import PendingCsr
+from acme_manager.services.hosts.status.evaluator import build_host_alert_key
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca

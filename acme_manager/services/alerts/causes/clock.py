@@ -6,14 +6,14 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 
 from acme_manager.domain.access.token import Token, estimate_secret_creation_time, is_credential_expiring_soon
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.clock_skew import CLOCK_ATTRIBUTE, TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.services.activity.host_report_record import OFFLINE_AFTER
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.catalogue.host_problems import HostFacts, HostProblemKind
+from acme_manager.services.hosts.reports.record import OFFLINE_AFTER
+from acme_manager.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.services.runtime.background_tasks import WorkerRun
 
 

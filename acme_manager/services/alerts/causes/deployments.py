@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
@@ -17,11 +18,10 @@ from acme_manager.domain.hosts.host_report import (
     NO_LONGER_LISTED_ERROR,
     HostDeploymentStatus,
 )
-from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts.causes.installation import InstallationCauses
 from acme_manager.services.alerts.grouping import CertificateCase
-from acme_manager.services.catalogue.host_problems import HostFacts, HostProblemKind
-from acme_manager.services.catalogue.host_status import HostDeployment, HostStatus
+from acme_manager.services.hosts.status.evaluator import HostDeployment, HostStatus
+from acme_manager.services.hosts.status.problems import HostFacts, HostProblemKind
 
 _COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
 # What an endpoint shows if it serves the current version of a certificate in this condition.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from acme_manager.domain.problems.problem import Problem
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
 from acme_manager.services.alerts.system import NO_LEADER_ALERT_KEY, SystemAlertContext
 from acme_manager.services.limits.ca_budgets import IssuerBudget

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts.causes.clock import ClockCauses
 from acme_manager.services.alerts.causes.deployments import DeploymentCauses
 from acme_manager.services.alerts.causes.installation import InstallationCauses
@@ -16,7 +16,7 @@ from acme_manager.services.alerts.causes.orders import OrderCauses
 from acme_manager.services.alerts.certificate_fix import BlockerFixes, CertificateFixes
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.alerts.node_state import NodeState
-from acme_manager.services.catalogue.host_problems import HostFacts
+from acme_manager.services.hosts.status.problems import HostFacts
 from acme_manager.util.concurrency import CooperativeIterator
 
 _RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."

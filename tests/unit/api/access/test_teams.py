@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.access.team import Team
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.teams import TEAMS
+from acme_manager.services.access.teams.store import TEAMS
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.harness import ADMIN, open_api
 from tests.unit.services.harness import token_params

@@ -6,7 +6,7 @@ import trio
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.services.agent_streams.disconnects import DisconnectDetector
+from acme_manager.services.hosts.streams.disconnects import DisconnectDetector
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.harness import ADMIN
 from tests.unit.api.hosts.event_streams import open_node

@@ -77,7 +77,7 @@ async def test_token_that_loses_access_gets_no_further_event(loss, autojump_cloc
 
 @pytest.mark.parametrize(("other_nodes", "seconds"), [(0, 10), (2, 5)])
 async def test_shutdown_ends_streams_and_spreads_the_reconnects(other_nodes, seconds, monkeypatch, autojump_clock):
-    monkeypatch.setattr("acme_manager.services.agent_streams.streams._RECONNECTS_PER_SECOND_AND_NODE", 1)
+    monkeypatch.setattr("acme_manager.services.hosts.streams.streams._RECONNECTS_PER_SECOND_AND_NODE", 1)
     async with open_node() as node:
         set_members(node.api, monkeypatch, *range(other_nodes))
         node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from acme_manager.acme_server.accounts import ACME_ACCOUNTS
-from acme_manager.services.access.api_key_audit import AUDITED_API_KEYS
-from acme_manager.services.access.api_keys import API_KEY_ROTATIONS
-from acme_manager.services.access.approval_store import APPROVALS
-from acme_manager.services.access.offboarded_users import OFFBOARDINGS
-from acme_manager.services.access.teams import TEAMS
+from acme_manager.services.access.api_keys.audit import AUDITED_API_KEYS
+from acme_manager.services.access.api_keys.rotation import API_KEY_ROTATIONS
+from acme_manager.services.access.approvals.store import APPROVALS
+from acme_manager.services.access.offboarding.offboarded_users import OFFBOARDINGS
+from acme_manager.services.access.teams.store import TEAMS
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS
 from acme_manager.services.certificates.queued_requests import QUEUED_REQUESTS
 from acme_manager.services.collections.offline import OfflineCollection

@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.services.alerts.host_alerts import build_problems_of_host, limit_host_alerts
 from acme_manager.services.alerts.problem_list import ProblemList
-from acme_manager.services.catalogue.host_status import HostStatus
-from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.services.hosts.status.evaluator import HostStatus
 
 
 async def list_hosts_needing_attention(hosts: HostCatalogue) -> list[HostStatus]:

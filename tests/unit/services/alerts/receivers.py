@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.problems.visibility import OwnerFilter
+from acme_manager.domain.alerts.visibility import OwnerFilter
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.alerts.notified_alerts import select_notified_alerts
 

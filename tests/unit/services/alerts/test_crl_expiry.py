@@ -12,8 +12,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
-from acme_manager.services.activity.host_report_record import decode_host_report, encode_host_report
 from acme_manager.services.alerts.notified_alerts import select_notified_alerts
+from acme_manager.services.hosts.reports.record import decode_host_report, encode_host_report
 from tests.unit.api.cluster.forecasts import api, clock, forecast, read_days_until_outage
 from tests.unit.services.harness import NOW
 from tests.unit.web.browser import administrator

@@ -30,7 +30,7 @@ from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_mi
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.alerts.grouping import CertificateCase
 from acme_manager.services.catalogue import catalogue, health_index
-from acme_manager.services.catalogue.host_problems import HostFacts
+from acme_manager.services.hosts.status.problems import HostFacts
 from tests.support.admin_cli import run_cli
 from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.harness import ADMIN, Api, open_api

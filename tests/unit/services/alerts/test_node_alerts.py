@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.problems.problem import Blockage, Fix, Problem, Symptoms
-from acme_manager.domain.problems.visibility import Subject, Visibility
+from acme_manager.domain.alerts.problem import Blockage, Fix, Problem, Symptoms
+from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.services.alerts import system
 from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.harness import make_dispatcher, scene

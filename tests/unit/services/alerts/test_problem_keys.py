@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.endpoints.status import build_endpoint_alert_key
-from acme_manager.domain.problems.problem import Problem
 from acme_manager.services.alerts import blocked_renewals, discovery_alerts
 from acme_manager.services.alerts.causes.orders import OrderCauses
 from acme_manager.services.alerts.system import build_dependency_problem

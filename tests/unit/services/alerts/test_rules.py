@@ -9,14 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.problem import Blockage, Problem, Symptoms
+from acme_manager.domain.alerts.visibility import Reader, Subject, can_see
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
-from acme_manager.domain.problems.active_alert import describe_from_runbook
-from acme_manager.domain.problems.problem import Blockage, Problem, Symptoms
-from acme_manager.domain.problems.visibility import Reader, Subject, can_see
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.alerts import rules

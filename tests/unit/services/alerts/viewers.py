@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.active_alert import ActiveAlert
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.problems.active_alert import ActiveAlert
-from acme_manager.domain.problems.visibility import Reader
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.services.wiring import Services
 
 

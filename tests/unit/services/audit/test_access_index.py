@@ -20,7 +20,7 @@ from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.access_history import read_access_history
+from acme_manager.services.access.offboarding.access_history import read_access_history
 from acme_manager.services.audit import access_index
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode

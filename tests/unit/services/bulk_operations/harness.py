@@ -12,9 +12,9 @@ import trio
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.request_bodies import OperationParams
-from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.harness import ALICE, certificate_params

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import Conflict, InvalidRequest
-from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.bulk_operations.harness import Operating, open_operating
 from tests.unit.services.certificates.helpers import csr_for

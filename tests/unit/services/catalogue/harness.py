@@ -16,12 +16,12 @@ from acme_manager.domain.certificates.certificate import Certificate, certificat
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
-from acme_manager.services.catalogue.host_indexes import HostIndexes
-from acme_manager.services.catalogue.host_queries import HostQuery
-from acme_manager.services.catalogue.host_status import HostEvaluator, HostStatus
-from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.services.hosts.status.evaluator import HostEvaluator, HostStatus
+from acme_manager.services.hosts.status.indexes import HostIndexes
+from acme_manager.services.hosts.status.queries import HostQuery
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState

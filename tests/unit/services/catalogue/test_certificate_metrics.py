@@ -18,8 +18,8 @@ from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode

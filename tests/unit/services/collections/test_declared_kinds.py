@@ -50,7 +50,7 @@ async def test_any_test_of_a_node_fails_if_it_stores_a_record_of_no_kind() -> No
 def test_only_listed_modules_write_without_a_leader() -> None:
     assert find_modules_with("OfflineCollection") == {
         "services/collections/offline.py",
-        "services/access/api_keys.py",  # the command `api-key`
+        "services/access/api_keys/rotation.py",  # the command `api-key`
         "services/backup/backup.py",
         "services/backup/facts.py",
         "services/backup/restore_record.py",
@@ -84,8 +84,8 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
     readers = find_modules_with("collections.open(") & find_modules_with(".table")
     unchecked = readers - find_modules_with("require_loaded()") - find_modules_with(".is_complete")
     assert unchecked <= {
-        "services/access/approval_store.py",
-        "services/activity/host_reports.py",
+        "services/access/approvals/store.py",
+        "services/hosts/reports/registry.py",
         "services/activity/usage_gap.py",
         "services/certificate_store/versions.py",
         "services/certificates/disclosures.py",

@@ -23,8 +23,8 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.errors import AcmeManagerError
 from acme_manager.services.access.install_commands import InstallCommandCreator
-from acme_manager.services.activity.host_report_record import HOST_REPORTS
-from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.hosts.reports.record import HOST_REPORTS
+from acme_manager.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.services.impact.effects import ACTIONS, EFFECTS, Notice, Outage
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.state.references import ReferenceIndex

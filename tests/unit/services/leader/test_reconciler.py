@@ -18,7 +18,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.storage import VersionedValue
-from acme_manager.services.access.teams import TEAMS
+from acme_manager.services.access.teams.store import TEAMS
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.problems.problem import Problem
-from acme_manager.domain.problems.visibility import Subject, Visibility
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.alerts import rules

@@ -18,7 +18,7 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.notifications.schedule import NotificationState, TrackedAlert
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.services.notifications.history import SENT_NOTIFICATIONS
 from tests.unit.services.harness import NOW
 from tests.unit.services.notifications.incident import publish_certificate

@@ -26,7 +26,7 @@ from acme_manager.errors import AcmeProblemDocument
 from acme_manager.issuance.responses import CaDirectoryForbidden, CaInternalError, NonAcmeResponse
 from acme_manager.issuance.transport import CaResponse
 from acme_manager.services.backup.backup import LastBackupRecord
-from acme_manager.services.health.monitors import check_foreign_cluster_nodes, check_gossip_encryption
+from acme_manager.services.node_checks.monitors import check_foreign_cluster_nodes, check_gossip_encryption
 from acme_manager.services.renewal.ari import MovedRenewalWindows, moved_window_entries
 from acme_manager.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
@@ -211,7 +211,7 @@ PARTS = (
     *("issuers", "members", "clock", "deletions", "storage move", "tls", "storage disk", "dns route53", "plugin quota"),
     *("certificate acme.example.com", "expiry server certificate", "crl pki"),
 )
-"""The nodes' health checks. Their causes are tested in tests/unit/services/health/test_monitors.py and elsewhere."""
+"""The nodes' health checks. Their causes are tested in tests/unit/services/node_checks/test_monitors.py and elsewhere."""
 
 
 @attrs.frozen

@@ -1,6 +1,6 @@
 from acme_manager.config.api_key_rotation import ApiKeyReplacement
-from acme_manager.services.access.api_key_audit import AUDITED_API_KEYS, AuditedApiKeys
-from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, ApiKeyRotations
+from acme_manager.services.access.api_keys.audit import AUDITED_API_KEYS, AuditedApiKeys
+from acme_manager.services.access.api_keys.rotation import API_KEY_ROTATIONS, ApiKeyRotations
 from tests.unit.services.collections.harness import Sample
 
 SAMPLES = [

@@ -1,6 +1,6 @@
 from acme_manager.domain.access.approval import ApprovalRequest
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.services.access.approval_store import APPROVALS
+from acme_manager.services.access.approvals.store import APPROVALS
 from tests.unit.services.collections.harness import Sample
 from tests.unit.services.harness import NOW
 

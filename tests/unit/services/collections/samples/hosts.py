@@ -1,5 +1,5 @@
 from acme_manager.domain.hosts.host_report import AgentHostReport
-from acme_manager.services.activity.host_report_record import HOST_REPORTS, HostReport
+from acme_manager.services.hosts.reports.record import HOST_REPORTS, HostReport
 from tests.unit.services.collections.harness import Sample
 
 

@@ -5,7 +5,7 @@ from acme_manager.acme_server.clients import ACME_CA_METADATA
 from acme_manager.acme_server.records import LastKnownCaMetadata
 from acme_manager.domain.discovery.discovered import DiscoveryIgnoreRule
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.services.access.approval_store import LEGACY_APPROVALS, LegacyApprovalEntry
+from acme_manager.services.access.approvals.store import LEGACY_APPROVALS, LegacyApprovalEntry
 from acme_manager.services.backup.restore_record import HELD_NAMES
 from acme_manager.services.certificate_store import revocation_facts
 from acme_manager.services.certificates.identity_scan import IDENTITY_REPORTS, IdentityReport

@@ -1,4 +1,4 @@
-from acme_manager.services.access.offboarded_users import OFFBOARDINGS, OffboardingRecord
+from acme_manager.services.access.offboarding.offboarded_users import OFFBOARDINGS, OffboardingRecord
 from tests.unit.services.collections.harness import Sample
 from tests.unit.services.harness import NOW
 

@@ -1,7 +1,7 @@
 from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, Person
 from acme_manager.domain.access.team import Team
-from acme_manager.services.access.offboarding import PENDING_OFFBOARDINGS, PendingOffboarding
-from acme_manager.services.access.teams import PENDING_TEAM_DELETIONS, PendingTeamDeletion
+from acme_manager.services.access.offboarding.service import PENDING_OFFBOARDINGS, PendingOffboarding
+from acme_manager.services.access.teams.store import PENDING_TEAM_DELETIONS, PendingTeamDeletion
 from tests.unit.services.collections.harness import Sample
 
 

@@ -1,5 +1,5 @@
 from acme_manager.domain.access.session import build_api_key_login
-from acme_manager.services.access.users import USERS, InvitationLink, User, UserRole
+from acme_manager.services.access.users.store import USERS, InvitationLink, User, UserRole
 from tests.unit.services.collections.harness import Sample
 from tests.unit.services.harness import NOW
 

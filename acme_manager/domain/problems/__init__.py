@@ -1,1 +1,0 @@
-"""Problems, who may see them, and the alerts that they form."""

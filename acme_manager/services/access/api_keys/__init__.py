@@ -1,0 +1,1 @@
+"""The admin API keys from the configuration, and their rotation."""

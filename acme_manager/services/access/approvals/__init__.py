@@ -1,0 +1,1 @@
+"""Approval requests for the names that teams protect."""

@@ -1,0 +1,1 @@
+"""Finds what a person has obtained, and ends that person's access."""

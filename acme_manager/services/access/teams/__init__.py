@@ -1,0 +1,1 @@
+"""Owners, and the teams that give an owner members and limits."""

@@ -1,0 +1,1 @@
+"""API tokens: validation, storage, authentication and cleanup."""

@@ -1,0 +1,1 @@
+"""Invited users and their personal API keys."""

@@ -1,0 +1,1 @@
+"""Hosts that run the agent: their reports, their status and their event streams."""

@@ -1,0 +1,1 @@
+"""Accepts, stores and replicates what agents report about their hosts."""
