@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from acme_manager.admin_cli.commands.shell import render_completion_script
+from acme_manager.admin_cli.commands.local.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.admin_cli_reference import CommandHelp, describe_command, walk_commands
 from scripts.packages.roff import escape_roff, format_roff_definitions

@@ -10,7 +10,7 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateNotFound,
     find_certificate,
     find_deleted_certificate,

@@ -6,7 +6,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.status import describe_cluster_health
+from acme_manager.admin_cli.commands.monitoring.status import describe_cluster_health
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,

@@ -10,8 +10,8 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate import print_deployments
-from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.certificates.certificate import print_deployments
+from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
-from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef
+from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency

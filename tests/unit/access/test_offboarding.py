@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.admin_cli.commands.access.access_review import print_access_review
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.origin import CredentialOrigin, Person

@@ -14,7 +14,7 @@ import trio
 
 from acme_manager.acme_server import api as acme_api
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
-from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.admin_cli.commands.access.access_review import print_access_review
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret

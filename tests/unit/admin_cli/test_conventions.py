@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.admin_cli import completion
-from acme_manager.admin_cli.commands import login
+from acme_manager.admin_cli.commands.local import login
 from acme_manager.admin_cli.durations import DAYS, Duration, convert_day_range, parse_duration
 from acme_manager.admin_cli.errors import NoAccess
 from acme_manager.admin_cli.session import Session

@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 import pytest
 
-from acme_manager.admin_cli.commands import acme_client, discovery
+from acme_manager.admin_cli.commands.access import acme_client
+from acme_manager.admin_cli.commands.monitoring import discovery
 
 
 @pytest.mark.parametrize("entry_id", ["-9kX3v9QpL2m", "--kX3v9QpL2m", "-hkX3v9QpL2m"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.admin_cli.commands.context import describe_identity
+from acme_manager.admin_cli.commands.local.context import describe_identity
 from tests.support.admin_cli import run_cli
 from tests.support.servers.mailbox import SECRET
 from tests.unit.access import harness as scenes

@@ -13,7 +13,7 @@ import pytest
 
 from acme_manager import admin_cli
 from acme_manager.admin_cli.command import GlobalOption
-from acme_manager.admin_cli.commands.shell import render_completion_script
+from acme_manager.admin_cli.commands.local.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.admin_cli_reference import describe_command, walk_commands
 from tests.support.admin_cli import run_cli
@@ -110,7 +110,7 @@ def test_certificate_list_loads_no_slow_library():
         [sys.executable, "-c", code], capture_output=True, env=environ, timeout=WAIT_TIMEOUT_SECONDS, check=True
     )
     modules = set(done.stdout.decode().split())
-    assert "acme_manager.admin_cli.commands.certificate" in modules
+    assert "acme_manager.admin_cli.commands.certificates.certificate" in modules
     assert modules & {"rich", "httpx", "yaml", "cryptography", "urllib.request"} == set()
 
 

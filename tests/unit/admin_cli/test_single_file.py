@@ -59,4 +59,4 @@ def test_file_has_the_licenses_and_every_module_that_the_client_imports():
         modules |= {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
         packages = {module.partition(".")[0] for module in modules - packed}
         missing |= {(name.rpartition("/")[2], package) for package in packages - sys.stdlib_module_names}
-    assert missing == {("certificate_key_files.py", "cryptography")}  # optional
+    assert missing == {("key_files.py", "cryptography")}  # optional

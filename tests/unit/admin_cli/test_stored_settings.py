@@ -67,7 +67,7 @@ async def test_dns_secrets_never_come_from_arguments():
 
 
 async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
-    monkeypatch.setattr("acme_manager.admin_cli.commands.dns_credentials.can_prompt", lambda: True)
+    monkeypatch.setattr("acme_manager.admin_cli.commands.issuers.dns_credentials.can_prompt", lambda: True)
     monkeypatch.setattr(
         click, "prompt", lambda _label, hide_input, default, **_: SECRET if hide_input else default or "acme"
     )

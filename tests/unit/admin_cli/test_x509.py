@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat, pkcs12
 
-from acme_manager.admin_cli.commands.certificate_key_files import KeyMatch, build_download_rule, match_key_file
+from acme_manager.admin_cli.commands.certificates.key_files import KeyMatch, build_download_rule, match_key_file
 from acme_manager.admin_cli.x509 import check_csr, parse_certificate
 
 KEY = ec.derive_private_key(1, ec.SECP256R1())

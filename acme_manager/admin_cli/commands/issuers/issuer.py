@@ -6,7 +6,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands import issuer_settings
+from acme_manager.admin_cli.commands.issuers import issuer_settings
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     confirm_action,

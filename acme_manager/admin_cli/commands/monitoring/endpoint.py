@@ -9,7 +9,7 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.object_names import (

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.certificates.lookup import (
     certificate_argument,
     find_certificate,
     format_certificate_command,

@@ -9,7 +9,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.stored_settings import SettingsCollection, force_option, no_test_option
+from acme_manager.admin_cli.commands.issuers.stored_settings import SettingsCollection, force_option, no_test_option
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options, describe_changes, request_impacts
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, read_multiline_secret

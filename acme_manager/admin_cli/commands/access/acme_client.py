@@ -6,7 +6,7 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, build_path
 from acme_manager.admin_cli.command import Base64IdArgument, Group
-from acme_manager.admin_cli.commands.token import find_token
+from acme_manager.admin_cli.commands.access.token import find_token
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,

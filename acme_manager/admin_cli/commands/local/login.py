@@ -14,7 +14,7 @@ import click
 
 from acme_manager.admin_cli.client import AnonymousClient
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.context import describe_identity
+from acme_manager.admin_cli.commands.local.context import describe_identity
 from acme_manager.admin_cli.connection import Connection, UntrustedServer
 from acme_manager.admin_cli.contexts import (
     CONTEXT_VARIABLE,

@@ -8,7 +8,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.alert import print_alert
+from acme_manager.admin_cli.commands.monitoring.alert import print_alert
 from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.output import Colored, color_by_severity, print_fields, print_json, print_line

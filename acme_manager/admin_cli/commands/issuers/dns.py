@@ -6,8 +6,8 @@ import click
 
 from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands import dns_credentials
-from acme_manager.admin_cli.commands.stored_settings import print_test_result, request_test
+from acme_manager.admin_cli.commands.issuers import dns_credentials
+from acme_manager.admin_cli.commands.issuers.stored_settings import print_test_result, request_test
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import search_argument
 from acme_manager.admin_cli.output import print_json, print_section

@@ -12,13 +12,13 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_key_files import (
+from acme_manager.admin_cli.commands.certificates.key_files import (
     KeyMatch,
     build_download_rule,
     get_kind_rule,
     match_key_file,
 )
-from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef, certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,

@@ -8,8 +8,8 @@ import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.operation_progress import wait_for_operation
-from acme_manager.admin_cli.commands.token import find_token_id
+from acme_manager.admin_cli.commands.access.token import find_token_id
+from acme_manager.admin_cli.commands.bulk_operations.progress import wait_for_operation
 from acme_manager.admin_cli.confirmation import (
     confirmation_options,
 )

@@ -9,7 +9,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.stored_settings import (
+from acme_manager.admin_cli.commands.issuers.stored_settings import (
     SettingsCollection,
     force_option,
     no_test_option,

@@ -10,7 +10,7 @@ import click
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, format_certificate_command
+from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef, format_certificate_command
 from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError
 from acme_manager.admin_cli.object_names import format_id, format_owner

@@ -9,14 +9,14 @@ import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.access.token import find_token_id
+from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
     certificate_argument,
     find_certificate,
     find_deleted_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.commands.token import find_token_id
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     confirm_action,

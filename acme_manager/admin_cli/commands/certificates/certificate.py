@@ -10,16 +10,14 @@ import click
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands import (
-    certificate_deleted,
-    certificate_download,
-    certificate_import,
-    certificate_order,
-    certificate_pause,
-    certificate_rename,
-    certificate_revocation,
-)
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.certificates import deleted as certificate_deleted
+from acme_manager.admin_cli.commands.certificates import download as certificate_download
+from acme_manager.admin_cli.commands.certificates import imports as certificate_import
+from acme_manager.admin_cli.commands.certificates import order as certificate_order
+from acme_manager.admin_cli.commands.certificates import pause as certificate_pause
+from acme_manager.admin_cli.commands.certificates import rename as certificate_rename
+from acme_manager.admin_cli.commands.certificates import revocation as certificate_revocation
+from acme_manager.admin_cli.commands.certificates.lookup import (
     can_dismiss_alert,
     certificate_argument,
     find_certificate_or_order,

@@ -6,7 +6,7 @@ import click
 
 from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.certificates.lookup import (
     list_readable_ids,
     select_certificate,
 )

@@ -10,7 +10,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.admin_cli.commands.access.access_review import print_access_review
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,

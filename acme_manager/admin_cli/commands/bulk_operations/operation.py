@@ -6,8 +6,8 @@ import click
 
 from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands import operation_start
-from acme_manager.admin_cli.commands.operation_progress import print_operation, wait_for_operation
+from acme_manager.admin_cli.commands.bulk_operations import start as operation_start
+from acme_manager.admin_cli.commands.bulk_operations.progress import print_operation, wait_for_operation
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,

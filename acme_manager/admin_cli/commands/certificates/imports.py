@@ -9,14 +9,14 @@ import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateNotFound,
     CertificateRef,
     find_certificate,
     list_readable_ids,
     select_certificate,
 )
-from acme_manager.admin_cli.commands.certificate_order import check_automation, choose_issuer
+from acme_manager.admin_cli.commands.certificates.order import check_automation, choose_issuer
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,

@@ -15,7 +15,7 @@ import click
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_lookup import (
+from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateNotFound,
     CertificateRef,
     certificate_argument,
@@ -24,7 +24,7 @@ from acme_manager.admin_cli.commands.certificate_lookup import (
     format_certificate_command,
     selection_options,
 )
-from acme_manager.admin_cli.commands.certificate_rename import preview_rename, rename_for_update
+from acme_manager.admin_cli.commands.certificates.rename import preview_rename, rename_for_update
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,

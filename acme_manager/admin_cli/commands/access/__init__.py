@@ -1,0 +1,1 @@
+"""Commands for tokens, teams, users, approvals and ACME clients."""

@@ -1,0 +1,1 @@
+"""The command `operation`, which changes many certificates at once."""

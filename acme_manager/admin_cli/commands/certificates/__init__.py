@@ -1,0 +1,1 @@
+"""The command `certificate`. certificate.py assembles its subcommands."""

@@ -1,0 +1,1 @@
+"""Commands for this program itself: logins, contexts, help and shell completion."""

@@ -1,0 +1,1 @@
+"""Commands for the status, alerts, notification receivers, endpoints and discovery."""
