@@ -2,6 +2,6 @@
 
 import sys
 
-from acme_manager.cli.start import server
+from acme_manager.common.cli.start import server
 
 sys.exit(server())

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from acme_manager.no_proxy import should_bypass_proxy
+from acme_manager.common.portable.no_proxy import should_bypass_proxy
 
 Answer = tuple[int, Mapping[str, str], Any]
 _PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")

@@ -15,14 +15,21 @@ from scripts.manual import ROOT, Rows, with_tables
 
 PAGE = "docs/internals/architecture.md"
 _PACKAGE = ROOT / "acme_manager"
-_PACKAGES_WITH_LISTED_SUBPACKAGES = {"services", "storage"}
+_PACKAGES_WITH_LISTED_SUBPACKAGES = {"server/services"}
 
 
 def build_package_table(_current_rows: Rows) -> Rows:
     """Return a row for each package: its layer, its purpose, and the public modules that other packages may import."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     contracts = project["tool"]["importlinter"]["contracts"]
-    layers = next(contract["layers"] for contract in contracts if contract.get("containers") == ["acme_manager"])
+    layers_by_package = {
+        contract["containers"][0]: contract["layers"] for contract in contracts if contract.get("exhaustive")
+    }
+    layers = [
+        [f"{package}/{name}" for name in layer.split(" | ")]
+        for package in ("server", "common")
+        for layer in layers_by_package[f"acme_manager.{package}"]
+    ]
     protection = next(contract for contract in contracts if contract["type"] == "protected")
     rows = [["Layer", "Package", "Purpose", "Public modules"]]
     for number, layer in enumerate(layers, 1):
@@ -36,9 +43,9 @@ def build_package_table(_current_rows: Rows) -> Rows:
     return rows
 
 
-def _list_layer_paths(layer: str) -> Iterator[str]:
+def _list_layer_paths(layer: list[str]) -> Iterator[str]:
     """Yield the modules and packages of a layer, and the subpackages that the table lists."""
-    for name in layer.split(" | "):
+    for name in layer:
         yield name
         if name in _PACKAGES_WITH_LISTED_SUBPACKAGES:
             yield from sorted(f"{name}/{file.parent.name}" for file in (_PACKAGE / name).glob("*/__init__.py"))

@@ -16,8 +16,8 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.net.errors import describe_connection_error
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.net.errors import describe_connection_error
+from acme_manager.common.util.clock import SystemClock
 
 _CONFIG = Path(__file__).parents[1] / "config"
 _SHIPPED_LOCK_FILES = ("agent", "embedded", "lego")  # together, these list every library that users get

@@ -9,11 +9,11 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from acme_manager.cli.agent_commands import AGENT
-from acme_manager.cli.commands import CliCommand, ParsedCommandLine
-from acme_manager.cli.goflags import format_flag_value
-from acme_manager.cli.server_commands import SERVER
-from acme_manager.config.flag_types import Flag
+from acme_manager.agent.cli.commands import AGENT
+from acme_manager.common.cli.commands import CliCommand, ParsedCommandLine
+from acme_manager.common.cli.goflags import format_flag_value
+from acme_manager.common.config.flag_types import Flag
+from acme_manager.server.cli.commands import SERVER
 from scripts.manual import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/command-line.md"

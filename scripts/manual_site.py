@@ -24,7 +24,7 @@ CONFIG = ROOT / "config/manual.toml"
 _ADDED_FILES = {
     "config/manual.css": "manual.css",
     "CHANGELOG.md": "changelog.md",
-    "acme_manager/web/static/icon.svg": "images/icon.svg",
+    "acme_manager/server/web/static/icon.svg": "images/icon.svg",
 }
 _TEST_MARKER = re.compile(r"(?m)^( *```\w+) (?:dev|tested|example)$")
 _TERMINAL_COLOR = re.compile(r"\x1b\[[\d;]*m")

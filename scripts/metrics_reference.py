@@ -19,8 +19,8 @@ import httpx
 from prometheus_client import generate_latest
 
 from acme_manager.agent.metrics import AgentMetrics
-from acme_manager.observability.metrics import METRIC_PREFIX, create_metrics_registry
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.observability.metrics import METRIC_PREFIX, create_metrics_registry
+from acme_manager.common.util.clock import SystemClock
 from scripts.manual import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/metrics.md"

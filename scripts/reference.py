@@ -15,11 +15,11 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.device_types import DEVICES, DeviceType
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
-from acme_manager.cli.goflags import format_flag_value
-from acme_manager.config.embedded import KubernetesConfig
-from acme_manager.config.flag_types import FlagType
-from acme_manager.config.http_stores import S3Config
-from acme_manager.config.model import (
+from acme_manager.common.cli.goflags import format_flag_value
+from acme_manager.common.config.embedded import KubernetesConfig
+from acme_manager.common.config.flag_types import FlagType
+from acme_manager.common.config.http_stores import S3Config
+from acme_manager.common.config.model import (
     AcmeServerConfig,
     ApiKey,
     CommonConfig,
@@ -32,22 +32,22 @@ from acme_manager.config.model import (
     TlsConfig,
     VaultConfig,
 )
-from acme_manager.config.schema import list_section_keys
-from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.dns.lego_providers import load_lego_providers
-from acme_manager.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo
-from acme_manager.dns.registry import DnsProviderRegistry
-from acme_manager.dns.sources.acmesh import AcmeShProviderSource
-from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.dns.sources.lego import LegoProviderSource
-from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
-from acme_manager.dns.sources.shipped import ShippedPluginSource
+from acme_manager.common.config.schema import list_section_keys
+from acme_manager.common.config.ui import OidcConfig, UiConfig
+from acme_manager.common.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.access.session import OidcOwner
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
-from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
-from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.dns.lego_providers import load_lego_providers
+from acme_manager.server.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo
+from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.dns.sources.acmesh import AcmeShProviderSource
+from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.server.dns.sources.lego import LegoProviderSource
+from acme_manager.server.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
+from acme_manager.server.dns.sources.shipped import ShippedPluginSource
+from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from scripts import acme_client_table, ansible_tables, architecture, storage_tables
 from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.services.collections.catalog import list_declarations
-from acme_manager.services.collections.declaration import ShareRevisions, ShareValues
-from acme_manager.storage import keys
-from acme_manager.storage.keys import OnRestore
+from acme_manager.common.storage import keys
+from acme_manager.common.storage.keys import OnRestore
+from acme_manager.server.services.collections.catalog import list_declarations
+from acme_manager.server.services.collections.declaration import ShareRevisions, ShareValues
 from scripts.manual import Rows
 
 _SHARING = {ShareValues: "Values", ShareRevisions: "Revisions", type(None): "Nothing"}

@@ -48,53 +48,55 @@ def _without(*folders: str) -> tuple[str, ...]:
 # An integration test mostly waits. With more processes, two cores are so overloaded that leases expire, and the extra
 # elections and polling make the run longer.
 _INTEGRATION = Group(("tests/integration",), processes=4, late_processes=1)
-_NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api", "http_server"))
-_NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
+_NODE_INTERFACES = tuple(f"tests/unit/server/{folder}" for folder in ("acme_server", "api", "http_server"))
+_NODE_INTERNALS = tuple(f"tests/unit/server/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
 _VIRTUAL = ("tests/property", "tests/simulation")
 _AGENT = ("tests/unit/agent",)
-_WEB = ("tests/unit/web",)
+_WEB = ("tests/unit/server/web",)
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL, *_AGENT, *_WEB))
-_SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
+_SERVICES = ("tests/unit/domain", *_NODE_INTERNALS)
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
     *_without(*_NODE_INTERFACES),
-    *_without(*(f"tests/unit/{path}" for path in ("cli", "growth", "sandbox", "plugins", "web"))),
+    *_without(
+        *(f"tests/unit/{path}" for path in ("server/cli", "server/growth", "common/sandbox", "plugins", "server/web"))
+    ),
     *_without(
         *(f"tests/unit/agent/{path}" for path in ("destinations", "files", "test_config_mistakes.py", "test_run.py"))
     ),
-    *_without(*(f"tests/unit/services/{path}" for path in ("leader", "bulk_operations", "renewal"))),
-    *_without("tests/unit/domain/certificates/test_fields.py", "tests/unit/workers/test_event_loop.py"),
-    "--ignore-glob=tests/unit/ring/test_*.py",
+    *_without(*(f"tests/unit/server/services/{path}" for path in ("leader", "bulk_operations", "renewal"))),
+    *_without("tests/unit/domain/certificates/test_fields.py", "tests/unit/server/workers/test_event_loop.py"),
+    "--ignore-glob=tests/unit/server/ring/test_*.py",
 )
 # These tests try every route, role or form, or long sequences of faults. They run in `all`, and therefore in CI, but
 # don't fit into the five minutes of the default selection.
 _WITHOUT_EXHAUSTIVE_TESTS = _without(
     "tests/integration/api/test_fuzz.py",
-    "tests/unit/access/test_credential_model.py",
-    "tests/unit/access/test_matrix.py",
-    "tests/unit/access/test_paging.py",
+    "tests/unit/server/access/test_credential_model.py",
+    "tests/unit/server/access/test_matrix.py",
+    "tests/unit/server/access/test_paging.py",
     "tests/unit/agent/destinations/test_distribution.py",
     "tests/unit/agent/test_config_mistakes.py",
     "tests/unit/agent/test_damaged_folder.py",
     "tests/unit/agent/verification/test_against_openssl.py",
-    "tests/unit/api/certificates/test_pasted_keys.py",
-    "tests/unit/api/search/test_model.py",
-    "tests/unit/api/test_addresses.py",
-    "tests/unit/api/test_destructive_routes.py",
-    "tests/unit/api/test_query_cost.py",
-    "tests/unit/api/test_renewability.py",
+    "tests/unit/server/api/certificates/test_pasted_keys.py",
+    "tests/unit/server/api/search/test_model.py",
+    "tests/unit/server/api/test_addresses.py",
+    "tests/unit/server/api/test_destructive_routes.py",
+    "tests/unit/server/api/test_query_cost.py",
+    "tests/unit/server/api/test_renewability.py",
     "tests/unit/domain/certificates/test_fields.py",
-    "tests/unit/growth",
-    "tests/unit/ring/protocol/test_streams.py",
-    "tests/unit/ring/storage_guard/test_driver.py",
-    "tests/unit/services/alerts/test_health_agreement.py",
-    "tests/unit/services/certificates/test_interrupted_requests.py",
-    "tests/unit/services/impact/test_predictions.py",
-    "tests/unit/web/access/test_isolation.py",
-    "tests/unit/web/access/test_limited_tokens.py",
-    "tests/unit/web/test_hostile.py",
-    "tests/unit/web/test_security.py",
-    "tests/unit/workers/test_event_loop.py",
+    "tests/unit/server/growth",
+    "tests/unit/server/ring/protocol/test_streams.py",
+    "tests/unit/server/ring/storage_guard/test_driver.py",
+    "tests/unit/server/services/alerts/test_health_agreement.py",
+    "tests/unit/server/services/certificates/test_interrupted_requests.py",
+    "tests/unit/server/services/impact/test_predictions.py",
+    "tests/unit/server/web/access/test_isolation.py",
+    "tests/unit/server/web/access/test_limited_tokens.py",
+    "tests/unit/server/web/test_hostile.py",
+    "tests/unit/server/web/test_security.py",
+    "tests/unit/server/workers/test_event_loop.py",
 )
 SELECTIONS = {
     "quick": (Group((*_SERVICES, *_SLOW)), Group(("tests/unit", *_without(*_SERVICES), *_SLOW))),

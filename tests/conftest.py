@@ -20,11 +20,11 @@ from hypothesis import HealthCheck, settings
 from trio._core import _run as scheduler
 from trio.testing import MockClock
 
+from acme_manager.common.observability import logs
+from acme_manager.common.observability.recent_warnings import recent_warnings
+from acme_manager.common.tls_probe.endpoint import EndpointProber
+from acme_manager.common.tls_probe.handshake import is_ip_address
 from acme_manager.domain.endpoints.address_policy import IpAddress
-from acme_manager.observability import logs
-from acme_manager.observability.recent_warnings import recent_warnings
-from acme_manager.tls_probe.endpoint import EndpointProber
-from acme_manager.tls_probe.handshake import is_ip_address
 from tests.fakes.clock import virtual_clock
 from tests.support.fork_server import NO_SERVICE_CONFIGS, forked_servers
 from tests.support.private_network import enter_private_network

@@ -17,7 +17,7 @@ from acme_manager.admin_cli.connection import Connection, UntrustedServer, descr
 from acme_manager.admin_cli.contexts import Context
 from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, InvalidInput, NoAccess
 from acme_manager.admin_cli.output import can_prompt
-from acme_manager.server_url import API_PATH
+from acme_manager.common.portable.server_url import API_PATH
 
 JsonObject = dict[str, Any]
 Query = Mapping[str, Any]

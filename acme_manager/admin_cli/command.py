@@ -237,7 +237,7 @@ class Group(Command, click.Group):
 
 
 def _format_suggestion(typed_name: str, valid_names: list[str]) -> str:
-    from acme_manager.suggestions import suggest_name
+    from acme_manager.common.portable.suggestions import suggest_name
 
     suggestion = suggest_name(typed_name, valid_names)
     return f" Did you mean '{suggestion}'?" if suggestion else ""

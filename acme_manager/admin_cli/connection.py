@@ -16,7 +16,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 from acme_manager.admin_cli.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, Context
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
 from acme_manager.admin_cli.x509 import parse_certificate
-from acme_manager.no_proxy import should_bypass_proxy
+from acme_manager.common.portable.no_proxy import should_bypass_proxy
 
 _CONNECT_TIMEOUT_SECONDS = 10.0
 _PIN_ADVICE = (

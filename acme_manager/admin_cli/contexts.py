@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
 from acme_manager.admin_cli.files import write_file
-from acme_manager.server_url import normalize_server_url
+from acme_manager.common.portable.server_url import normalize_server_url
 
 PIN_PREFIX = "sha256//"
 CONTEXT_VARIABLE = "ACME_MANAGER_CONTEXT"

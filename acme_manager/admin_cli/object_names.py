@@ -6,7 +6,7 @@ import click
 
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.session import Session
-from acme_manager.object_ids import DEFAULT_OWNER, shorten_id
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER, shorten_id
 
 
 def split_owner(text: str, owner: str | None = None) -> tuple[str | None, str]:

@@ -10,7 +10,7 @@ from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.contexts import Context, select_context
 from acme_manager.admin_cli.errors import CliError, NoAccess
 from acme_manager.admin_cli.output import Columns, is_terminal, print_items, print_json, print_line
-from acme_manager.object_ids import DEFAULT_OWNER
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 _SERVER_OWNER = "acme-server"  # of the server's own certificates
 

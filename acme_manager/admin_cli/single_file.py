@@ -18,11 +18,8 @@ PACKAGE_BY_LIBRARY = {"click": "click", "pyyaml": "yaml", "rich": "rich"}
 
 _OWN_SOURCES = (
     "__init__.py",
-    "no_proxy.py",
-    "object_ids.py",
-    "server_url.py",
-    "suggestions.py",
-    "token_scopes.py",
+    "common/__init__.py",
+    "common/portable/*.py",
     "admin_cli/**/*.py",
 )
 _INTERPRETER_LINE = b"#!/usr/bin/env python3\n"

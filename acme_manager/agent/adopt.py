@@ -35,6 +35,8 @@ from acme_manager.agent.flags import PASSWORD_HINT
 from acme_manager.agent.planning.model import FailedServerQuery
 from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
+from acme_manager.common.errors import AcmeManagerError, InvalidRequest
+from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import KeyType, encode_public_key_info, hash_pem_text, parse_leaf_certificate
@@ -42,8 +44,6 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.hosts.service_snippets import format_config_entry_as_yaml
 from acme_manager.domain.renewal.plan import parse_renewal_window, pick_renewal_time
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import AcmeManagerError, InvalidRequest
-from acme_manager.util.pki_files import MAX_FILE_BYTES, PkiFile
 
 _MAX_FILES = 20_000
 _MAX_CHAIN_LENGTH = 8

@@ -22,10 +22,10 @@ from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider
 from acme_manager.agent.steps.model import OrderRetryState
 from acme_manager.agent.steps.orders import CertificateOrderer
+from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import format_approximate_duration
-from acme_manager.errors import AcmeManagerError, OrderInProgress
 
 _log = structlog.get_logger(__name__)
 ORDERING_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE})

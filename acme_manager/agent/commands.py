@@ -23,8 +23,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.sandbox.program import describe_why_not_executable
-from acme_manager.util.files import build_program_search_path, create_memory_file
+from acme_manager.common.sandbox.program import describe_why_not_executable
+from acme_manager.common.util.files import build_program_search_path, create_memory_file
 
 _log = structlog.get_logger(__name__)
 

@@ -11,7 +11,7 @@ from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.state.state_file import AgentStateFile
-from acme_manager.ports.clock import Clock
+from acme_manager.common.ports.clock import Clock
 
 
 class RunContext(msgspec.Struct, frozen=True):

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Gauge
 
+from acme_manager.common.observability.metrics import METRIC_PREFIX
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
-from acme_manager.observability.metrics import METRIC_PREFIX
 
 
 class CrlMetrics:

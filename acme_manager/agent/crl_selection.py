@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPub
 
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.common.ports.clock import Clock
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, CrlSigner, parse_crl_bundle
 from acme_manager.domain.times import format_approximate_duration
-from acme_manager.ports.clock import Clock
 
 _log = structlog.get_logger(__name__)
 

@@ -28,13 +28,13 @@ from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunRe
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.list_tracker import ServerListTracker
+from acme_manager.common.errors import AcmeManagerError, ConfigInvalid
+from acme_manager.common.observability.logs import log_config_errors
+from acme_manager.common.util.backoff import Backoff
+from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
+from acme_manager.common.util.files import get_file_fingerprints
+from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
-from acme_manager.errors import AcmeManagerError, ConfigInvalid
-from acme_manager.observability.logs import log_config_errors
-from acme_manager.util.backoff import Backoff
-from acme_manager.util.concurrency import WakeupEvent, run_in_background
-from acme_manager.util.files import get_file_fingerprints
-from acme_manager.util.systemd import SystemdNotifier
 
 _log = structlog.get_logger(__name__)
 

@@ -10,9 +10,9 @@ from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.run import AgentRunner
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.common.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.endpoints.address_policy import AddressPolicy
-from acme_manager.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber
-from acme_manager.util.concurrency import map_concurrently
 
 _POLL_INTERVAL_SECONDS = 60.0
 _PASS_TIMEOUT_SECONDS = 1800.0

@@ -12,9 +12,9 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.matching import match_server_certificates
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.state.state_file import open_state_file
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
-from acme_manager.errors import Conflict
 
 
 @attrs.frozen(kw_only=True)

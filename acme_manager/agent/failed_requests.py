@@ -9,7 +9,7 @@ from acme_manager.agent.apply import ORDERING_ACTIONS, PlannedStepResult
 from acme_manager.agent.planning.model import FailedServerQuery
 from acme_manager.agent.prepared_run import PreparedRun
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError
 
 
 async def track_failed_requests(prepared: PreparedRun, results: Sequence[PlannedStepResult]) -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.config.flag_types import flag
-from acme_manager.errors import make_setting_error
-from acme_manager.util.files import read_single_value_file
+from acme_manager.common.config.flag_types import flag
+from acme_manager.common.errors import make_setting_error
+from acme_manager.common.util.files import read_single_value_file
 
 DEFAULT_URL = "http://localhost:8989/api/v1"
 UNLIMITED = "unlimited"

@@ -39,8 +39,8 @@ from acme_manager.agent.state.model import ConfigListing
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT, find_config_file_referencing
 from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, DeploymentVerifier
-from acme_manager.errors import ConfigInvalid
-from acme_manager.tls_probe.target import parse_probe_target
+from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.tls_probe.target import parse_probe_target
 
 
 def add_local_host_state(

@@ -22,16 +22,16 @@ from typing_extensions import override
 
 from acme_manager.agent.crl_metrics import CrlMetrics
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.common.errors import AGENT_LOG_HINT, ConfigInvalid, make_setting_error
+from acme_manager.common.net.tls import create_server_tls_context
+from acme_manager.common.net.tls_files import UnusableTlsFile, load_certificate_and_key
+from acme_manager.common.observability.metrics import METRIC_PREFIX
+from acme_manager.common.plugin_runner import PluginMetrics
+from acme_manager.common.storage.metrics import StorageMetrics
+from acme_manager.common.util.sockets import open_listeners
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
-from acme_manager.errors import AGENT_LOG_HINT, ConfigInvalid, make_setting_error
-from acme_manager.net.tls import create_server_tls_context
-from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
-from acme_manager.observability.metrics import METRIC_PREFIX
-from acme_manager.plugin_runner import PluginMetrics
-from acme_manager.storage.metrics import StorageMetrics
-from acme_manager.util.sockets import open_listeners
 
 ROLE_FULL = 1
 ROLE_PULL_ONLY = 2

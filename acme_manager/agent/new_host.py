@@ -22,10 +22,10 @@ from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache
+from acme_manager.common.errors import NotAuthenticated
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.errors import NotAuthenticated
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.target import parse_probe_target
 
 __all__ = [
     "WEB_SERVER_PROGRAMS",

@@ -12,7 +12,7 @@ import trio
 
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.server.errors import ServerUnavailable
-from acme_manager.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from acme_manager.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
 
 _LOG_ADVICE = "see the agent's log for the command's output"
 # The two forms of the reload command that `setup` writes.

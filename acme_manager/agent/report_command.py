@@ -20,10 +20,10 @@ from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.common.errors import AcmeManagerError, ConfigInvalid, InvalidRequest, NotFound
+from acme_manager.common.util.files import write_text_atomically
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.discovery.discovered import build_discovery_report_from_file
-from acme_manager.errors import AcmeManagerError, ConfigInvalid, InvalidRequest, NotFound
-from acme_manager.util.files import write_text_atomically
-from acme_manager.util.pki_files import PkiFile
 
 OpenServerClient = Callable[[], AbstractAsyncContextManager[ServerClient]]
 DiscoveryEntry = dict[str, str]

@@ -91,19 +91,19 @@ from acme_manager.agent.state.state_file import StateChange, collecting_state_wr
 from acme_manager.agent.steps.model import OrderRetryState
 from acme_manager.agent.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
+from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.net.tls import get_trust_store_fingerprint
+from acme_manager.common.plugin_runner import PluginRunner
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import MAX_UNDONE_ITEMS
 from acme_manager.domain.times import format_approximate_duration
-from acme_manager.errors import ConfigInvalid
-from acme_manager.net.tls import get_trust_store_fingerprint
-from acme_manager.plugin_runner import PluginRunner
-from acme_manager.ports.clock import Clock
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 if TYPE_CHECKING:
-    from acme_manager.storage.login import VaultCredentialCache
-    from acme_manager.storage.vault import VaultStorage
+    from acme_manager.common.storage.login import VaultCredentialCache
+    from acme_manager.common.storage.vault import VaultStorage
 
 _log = structlog.get_logger(__name__)
 _MAX_CONCURRENT_STEPS = 4  # the server and its CA do most of the work
@@ -335,7 +335,7 @@ class AgentRunner:
 
     @cached_property
     def _vault_credentials_cache(self) -> VaultCredentialCache:
-        from acme_manager.storage.login import VaultCredentialCache  # noqa: PLC0415 see the import of `open_vault`
+        from acme_manager.common.storage.login import VaultCredentialCache  # noqa: PLC0415 see the import of `open_vault`
 
         return VaultCredentialCache()
 
@@ -344,7 +344,7 @@ class AgentRunner:
         if config.vault is None or not (config.common.certificate_backup or config.installs_any):
             yield None
             return
-        from acme_manager.storage.vault import open_vault  # noqa: PLC0415 few hosts need this slow import
+        from acme_manager.common.storage.vault import open_vault  # noqa: PLC0415 few hosts need this slow import
 
         connection_key = config.vault, get_trust_store_fingerprint(config.vault.ca_file)
         connect = partial(

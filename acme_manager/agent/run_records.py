@@ -25,7 +25,7 @@ from acme_manager.agent.server.report import (
 )
 from acme_manager.agent.state.model import AgentState, ConfigListing
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
-from acme_manager.observability.recent_warnings import recent_warnings
+from acme_manager.common.observability.recent_warnings import recent_warnings
 
 CONFIGURATION_WARNING = "configuration warning"
 

@@ -21,6 +21,9 @@ from acme_manager.agent.tables import StatusRow, build_status_row, days_until, p
 from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.dane import (
@@ -33,9 +36,6 @@ from acme_manager.domain.dane import (
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import InvalidRequest
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.util.pki_files import PkiFile
 
 _THIS_HOST = "this host"  # the subject of problems that concern no single certificate
 _SEE_BELOW = "see below"

@@ -1,4 +1,4 @@
-"""The agent's subcommands, such as `status`, `renew` and `delete`. cli/agent_commands.py lists them all.
+"""The agent's subcommands, such as `status`, `renew` and `delete`. agent/cli/commands.py lists them all.
 
 They print coloured tables in a terminal, plain columns elsewhere, and JSON on request.
 """
@@ -57,6 +57,7 @@ from acme_manager.agent.tables import (
     print_table_or_json,
 )
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT, find_config_file_referencing
+from acme_manager.common.errors import AcmeManagerError, InputRejected, NotFound
 from acme_manager.domain.acme_server.client_guides import (
     find_acme_client_guide,
     load_acme_client_guides,
@@ -64,7 +65,6 @@ from acme_manager.domain.acme_server.client_guides import (
 )
 from acme_manager.domain.certificates.certificate import Certificate, stored_certificate_to_json
 from acme_manager.domain.certificates.names import clean_pasted_name, parse_san_leniently
-from acme_manager.errors import AcmeManagerError, InputRejected, NotFound
 
 Names = Sequence[str]
 CertificateT = TypeVar("CertificateT", bound=Certificate | CertificateStateEntry)
@@ -89,7 +89,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
     runner: AgentRunner
 
     async def run(self, command: str, names: Names) -> int:
-        """Run a subcommand from cli/agent_commands.py or, without one, the action of `-import` or `-dry-run`."""
+        """Run a subcommand from agent/cli/commands.py or, without one, the action of `-import` or `-dry-run`."""
         if not command and self._flags.import_from:
             from acme_manager.agent.adopt import run_import_command  # noqa: PLC0415 rarely used
 

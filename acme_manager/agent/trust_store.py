@@ -25,13 +25,13 @@ from acme_manager.agent.files.install import read_text_or_empty
 from acme_manager.agent.root_selection import select_roots
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, LocalDeploymentState
+from acme_manager.common.net.system_roots import read_system_roots
+from acme_manager.common.util.files import open_for_atomic_replace
 from acme_manager.domain.hosts.host_report import MAX_CRLS
 from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expiry
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.net.system_roots import read_system_roots
-from acme_manager.util.files import open_for_atomic_replace
 
 _log = structlog.get_logger(__name__)
 _FILE_MODE = 0o644

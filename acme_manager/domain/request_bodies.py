@@ -9,11 +9,11 @@ from typing import Any
 import attrs
 import msgspec
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import clean_pasted_name, clean_pasted_patterns
 from acme_manager.domain.limits.sizes import MAX_SELECTED_SERIALS, MAX_SELECTION_BYTES, limited_list_field
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import InvalidRequest
 
 MISTAKEN_NAMES_KEY = "mistakes"
 

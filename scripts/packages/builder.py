@@ -69,7 +69,7 @@ SERVER, AGENT = PROGRAMS = (
     Program(
         role="server",
         commands={
-            "acme-manager-server": "acme_manager.cli.start:server",
+            "acme-manager-server": "acme_manager.common.cli.start:server",
             "acme-manager": "acme_manager.admin_cli.main:main",
         },
         lock="lexicon.lock",
@@ -81,7 +81,7 @@ SERVER, AGENT = PROGRAMS = (
     ),
     Program(
         role="client",
-        commands={"acme-manager-client": "acme_manager.cli.start:client"},
+        commands={"acme-manager-client": "acme_manager.common.cli.start:client"},
         lock="agent.lock",
         unit="acme-manager-client",
         units=("acme-manager-client.service",),

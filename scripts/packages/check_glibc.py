@@ -24,7 +24,7 @@ for library in site.rglob("*.so"):
     if ".cpython-" not in library.name or library.name.endswith(sysconfig.get_config_var("EXT_SUFFIX")):
         ctypes.CDLL(str(library))
 sys.path.insert(0, str(site))
-from acme_manager.cli.agent import main
+from acme_manager.agent.cli.main import main
 exit_code = main(["-client.once"])
 system_libraries = set(re.findall(r" (/usr/lib/\\w+-linux-gnu/\\S+\\.so\\S*)", Path("/proc/self/maps").read_text()))
 assert not system_libraries, system_libraries

@@ -11,12 +11,12 @@ from pathlib import Path
 import attrs
 import msgspec
 
+from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.cli.agent_commands import AGENT
-from acme_manager.cli.goflags import format_flag_value, get_value_placeholder
-from acme_manager.cli.server_commands import SERVER
-from acme_manager.config.flag_types import Flag, FlagType, list_declared_flags
-from acme_manager.config.flags import Flags
+from acme_manager.common.cli.goflags import format_flag_value, get_value_placeholder
+from acme_manager.common.config.flag_types import Flag, FlagType, list_declared_flags
+from acme_manager.common.config.flags import Flags
+from acme_manager.server.cli.commands import SERVER
 from scripts.packages import admin_cli_manual
 from scripts.packages.roff import escape_roff, format_roff_definitions
 

@@ -21,10 +21,15 @@ from prometheus_client import CollectorRegistry
 import acme_manager
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations.program import DestinationProgram
-from acme_manager.config.model import Plugin
-from acme_manager.observability import logs
-from acme_manager.plugin_runner import SHIPPED_PLUGIN_INTERPRETER, PluginMetrics, PluginRunner, locate_shipped_plugin
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.config.model import Plugin
+from acme_manager.common.observability import logs
+from acme_manager.common.plugin_runner import (
+    SHIPPED_PLUGIN_INTERPRETER,
+    PluginMetrics,
+    PluginRunner,
+    locate_shipped_plugin,
+)
+from acme_manager.common.util.clock import SystemClock
 
 
 async def check_plugins_start(kind: str) -> None:

@@ -15,12 +15,12 @@ from typing import Any
 import httpx
 import trio
 
+from acme_manager.common.storage import keys
+from acme_manager.common.storage.vault import pack_record, should_pack_record
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.audit.chain import hash_audit_segment
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.storage import keys
-from acme_manager.storage.vault import pack_record, should_pack_record
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.support.node import AS_ADMINISTRATOR, Node, node

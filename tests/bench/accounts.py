@@ -16,12 +16,12 @@ from functools import partial
 import msgspec
 import trio
 
-from acme_manager.acme_server.jws import compute_jwk_thumbprint
-from acme_manager.acme_server.records import AcmeAccount
+from acme_manager.common.storage.keys import ACME_ACCOUNT
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.storage.keys import ACME_ACCOUNT
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.server.acme_server.jws import compute_jwk_thumbprint
+from acme_manager.server.acme_server.records import AcmeAccount
 from tests.bench.acme_client import AcmeClient
 from tests.bench.figures import table
 from tests.bench.machine import cpu_of

@@ -23,8 +23,8 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.follow import bench_followers

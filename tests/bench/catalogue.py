@@ -14,22 +14,22 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.common.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
-from acme_manager.services.catalogue.row import SORT_KEYS
-from acme_manager.services.catalogue.views import CatalogueQuery, correct_search_typos
-from acme_manager.services.discovery.inventory import DiscoveryInventory
-from acme_manager.services.hosts.status.evaluator import HostEvaluator
-from acme_manager.services.hosts.status.indexes import HostIndexes
-from acme_manager.services.renewal.plans import RenewalPlanner
-from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.settings import Settings
-from acme_manager.services.state.state import ClusterState
+from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
+from acme_manager.server.services.catalogue.row import SORT_KEYS
+from acme_manager.server.services.catalogue.views import CatalogueQuery, correct_search_typos
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
+from acme_manager.server.services.hosts.status.indexes import HostIndexes
+from acme_manager.server.services.renewal.plans import RenewalPlanner
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.settings import Settings
+from acme_manager.server.services.state.state import ClusterState
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.large_requests import Holds
@@ -37,7 +37,7 @@ from tests.bench.memory import for_each_certificate
 from tests.bench.ring_start import memory_of
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.harness import MovableClock, make_catalogue_deps, make_host_registry
+from tests.unit.server.services.harness import MovableClock, make_catalogue_deps, make_host_registry
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 _LIFE = timedelta(days=90)

@@ -29,6 +29,9 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.server.connection import PreferredServerSelector
+from acme_manager.common.storage import keys
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.token import (
     Scope,
     Token,
@@ -42,10 +45,7 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.services.hosts.reports.record import HostReport, encode_host_report
-from acme_manager.storage import keys
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.server.services.hosts.reports.record import HostReport, encode_host_report
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of, load
 from tests.bench.ring_start import memory_of, ready

@@ -17,9 +17,9 @@ import msgspec
 import trio
 import trustme
 
+from acme_manager.common.storage import keys
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.storage import keys
-from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.integration.site import Site, open_site

@@ -25,9 +25,14 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import Counter
 
-from acme_manager import app
-from acme_manager.config.load import ConfigSources
-from acme_manager.config.model import CommonConfig, Config, Flags, IssuerConfig
+from acme_manager.common.config.load import ConfigSources
+from acme_manager.common.config.model import CommonConfig, Config, Flags, IssuerConfig
+from acme_manager.common.errors import AcmeManagerError, StorageUnavailable
+from acme_manager.common.ports.challenges import ChallengeSolver
+from acme_manager.common.storage import keys
+from acme_manager.common.storage.vault import AutoDeletionMonitor
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import PeriodicYielder, WakeupEvent, map_concurrently
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import (
     COMBINABLE_SCOPES,
@@ -37,15 +42,10 @@ from acme_manager.domain.access.token import (
     token_to_storage_record,
 )
 from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
-from acme_manager.errors import AcmeManagerError, StorageUnavailable
-from acme_manager.ports.challenges import ChallengeSolver
-from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS
-from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
-from acme_manager.services.runtime.dependencies import NodeContext
-from acme_manager.storage import keys
-from acme_manager.storage.vault import AutoDeletionMonitor
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import PeriodicYielder, WakeupEvent, map_concurrently
+from acme_manager.server import app
+from acme_manager.server.ring.shared_map.store import TOMBSTONE_TTL_SECONDS
+from acme_manager.server.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
+from acme_manager.server.services.runtime.dependencies import NodeContext
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.large_requests import Holds
@@ -55,11 +55,11 @@ from tests.fakes.storage import MemoryStorage
 from tests.support.map_replicas import filled, write
 from tests.support.program import free_port
 from tests.support.tls import self_signed
-from tests.unit.api.harness import ADMIN
-from tests.unit.services.harness import settings_with
+from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.services.harness import settings_with
 
 _CA = IssuerConfig(name="test", ca_dir_url="https://ca.test/dir", http_challenge="kvring")
-_THRESHOLDS = 10_000, 3  # as in cli/server.py
+_THRESHOLDS = 10_000, 3  # as in cli/main.py
 # the first has nearly all certificates
 _OWNER = "team01"
 _OTHER = "team03"

@@ -15,10 +15,10 @@ import attrs
 import httpx
 import trio
 
+from acme_manager.common.storage.keys import build_token_path
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.token import Scope, Token, hash_secret, token_to_storage_record
-from acme_manager.ring.config import RingConfig
-from acme_manager.storage.keys import build_token_path
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.server.ring.config import RingConfig
 from tests.bench import machine
 from tests.bench.failover_steps import Recorder, Steps, steps_table
 from tests.bench.figures import say, spread, table

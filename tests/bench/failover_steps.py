@@ -10,8 +10,8 @@ from datetime import datetime
 import attrs
 import trio
 
-from acme_manager.storage.keys import FENCE
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.storage.keys import FENCE
+from acme_manager.common.util.clock import SystemClock
 from tests.bench.figures import spread, table
 from tests.bench.servers import BenchFailed
 from tests.support.cluster import Cluster

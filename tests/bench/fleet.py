@@ -1,8 +1,8 @@
 """`scripts/bench fleet`: measures whether the cost per certificate grows with the size of a mass replacement.
 
 The certificates are signed locally and stored before the server starts, with Pebble as their nominal CA. Pebble has no
-renewal windows (RFC 9773) for them, so tests/support/servers/ari.py serves these. A bulk operation starts when the windows move
-into the past, and timing ends when the last certificate is replaced.
+renewal windows (RFC 9773) for them, so tests/support/servers/ari.py serves these. A bulk operation starts when the
+windows move into the past, and timing ends when the last certificate is replaced.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import attrs
 import httpx
 import trio
 
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import unwrap_single_exception
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.ring_start import memory_of, ready

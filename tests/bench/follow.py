@@ -24,6 +24,9 @@ import attrs
 import trio
 from msgspec.structs import replace
 
+from acme_manager.common.storage.keys import build_token_path
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.token import (
     COMBINABLE_SCOPES,
     Token,
@@ -33,9 +36,6 @@ from acme_manager.domain.access.token import (
 )
 from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.times import format_go_time
-from acme_manager.storage.keys import build_token_path
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of
 from tests.bench.ring_start import memory_of, ready

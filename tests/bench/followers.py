@@ -27,12 +27,12 @@ from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import HostReportSender
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.errors import AcmeManagerError
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import WakeupEvent
 
 # seconds until the next run of an agent that has found no server; doubled each time
 _AGAIN = 5.0

@@ -11,7 +11,7 @@ import h11
 import httpx
 import trio
 
-from acme_manager.net.pool import HttpConnectionPool, read_response_body
+from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from tests.bench.figures import ratio, say, spread, table
 from tests.support.tls import client_context, server_context
 

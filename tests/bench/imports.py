@@ -15,7 +15,7 @@ _BASE = (
 )
 _IMPORTS = {
     "its base packages": f"import {_BASE}",
-    "the server": "from acme_manager.cli import start; start.import_plainly(); import acme_manager.app",
+    "the server": "from acme_manager.common.cli import start; start.import_plainly(); import acme_manager.server.app",
 }
 _RUNS = 5  # in each round
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.util.concurrency import unwrap_single_exception
+from acme_manager.common.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.contenders import BARE, CERTBOT, CONTENDERS, LEGO, OURS, Contender, Run
 from tests.bench.figures import ratio, say, spread, table

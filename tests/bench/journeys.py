@@ -14,9 +14,9 @@ import acme_manager
 from acme_manager.domain.certificates.certificate import CertificateId
 from tests.bench.figures import say, table
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.fake_ca import FakeCa
-from tests.unit.issuance.harness import open_test_issuer
-from tests.unit.services.harness import ALICE, NOW, FixedClock, certificate_params, open_harness
+from tests.unit.server.issuance.fake_ca import FakeCa
+from tests.unit.server.issuance.harness import open_test_issuer
+from tests.unit.server.services.harness import ALICE, NOW, FixedClock, certificate_params, open_harness
 
 _OURS = str(Path(acme_manager.__file__).parent)
 _READS = ("get", "list", "list_versions")

@@ -28,12 +28,12 @@ from acme_manager.domain.limits.sizes import (
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.ui_server import seed
-from tests.unit.api.harness import ADMIN, Api
-from tests.unit.api.socket_server import open_server
-from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import MovableClock
+from tests.unit.server.api.harness import ADMIN, Api
+from tests.unit.server.api.socket_server import open_server
+from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.harness import MovableClock
 
-_THRESHOLDS = 10_000, 3  # as in cli/server.py
+_THRESHOLDS = 10_000, 3  # as in cli/main.py
 _SAMPLE_INTERVAL_SECONDS = 0.05  # seconds
 _CERTIFICATE_REQUEST = {"domain": "example.com", "issuer": "test"}
 

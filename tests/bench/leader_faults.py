@@ -14,8 +14,8 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.config.flags import DEFAULT_LEADER_LEASE_SECONDS
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.config.flags import DEFAULT_LEADER_LEASE_SECONDS
+from acme_manager.common.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread
 from tests.support.cluster import leader_told_by

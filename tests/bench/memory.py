@@ -22,15 +22,15 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.app import RunningServer
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.ports.issuance import IssuanceStep
+from acme_manager.common.ports.storage import VersionedValue
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_to_json
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState, compute_renewal_date
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.errors import AcmeManagerError
-from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.services.state.state import ClusterState
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.app import RunningServer
+from acme_manager.server.services.state.state import ClusterState
 from tests.bench.event_loop import Store, nodes
 from tests.bench.figures import say
 from tests.bench.ring_start import memory_of

@@ -1,4 +1,4 @@
-"""The minimal ACME client as a process: `python -m tests.bench.minimal_client` reads a JSON job and prints JSON results."""
+"""The minimal ACME client as a process, which reads a JSON job and prints JSON results."""
 
 from __future__ import annotations
 

@@ -15,14 +15,14 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import CommonConfig, Config, DnsConfig, Plugin, VaultConfig
-from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.lookup import DnsLookup
-from acme_manager.dns.plugin import ConfiguredPluginSource, DnsPluginDescriptionCache, PluginDnsProvider
-from acme_manager.dns.providers import DnsProviderSource, DnsProviderWithTiming
-from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.dns.sources.lego import LegoProviderSource
-from acme_manager.dns.sources.shipped import ShippedPluginSource
+from acme_manager.common.config.model import CommonConfig, Config, DnsConfig, Plugin, VaultConfig
+from acme_manager.server.dns.challenge import TxtRecord
+from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.dns.plugin import ConfiguredPluginSource, DnsPluginDescriptionCache, PluginDnsProvider
+from acme_manager.server.dns.providers import DnsProviderSource, DnsProviderWithTiming
+from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.server.dns.sources.lego import LegoProviderSource
+from acme_manager.server.dns.sources.shipped import ShippedPluginSource
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.fakes.plugins import plugin, plugin_runner

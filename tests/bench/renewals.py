@@ -13,12 +13,12 @@ from trio.testing import MockClock
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.renewal.plan import RenewalState, parse_renewal_window, pick_renewal_time
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.services.renewal.renewals import RenewalScheduler
-from acme_manager.services.state.state import ClusterState
+from acme_manager.server.services.renewal.renewals import RenewalScheduler
+from acme_manager.server.services.state.state import ClusterState
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
-from tests.unit.services.harness import NOW
-from tests.unit.services.renewal.harness import open_renewing
+from tests.unit.server.services.harness import NOW
+from tests.unit.server.services.renewal.harness import open_renewing
 
 _LIFE = timedelta(days=90)
 _QUARTER = 15 * 60.0  # seconds

@@ -11,10 +11,10 @@ from contextlib import ExitStack
 
 import trio
 
-from acme_manager.ring.node import Ring
-from acme_manager.ring.shared_map.entries import ENTRIES_DECODER, encode_map_message, parse_map_message_untrusted
-from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import MAX_ENTRIES_PER_MESSAGE
+from acme_manager.server.ring.node import Ring
+from acme_manager.server.ring.shared_map.entries import ENTRIES_DECODER, encode_map_message, parse_map_message_untrusted
+from acme_manager.server.ring.shared_map.store import ReplicatedMap
+from acme_manager.server.ring.shared_map.sync import MAX_ENTRIES_PER_MESSAGE
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.support.loopback_ring import Meter, open_rings

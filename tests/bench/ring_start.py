@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.storage.keys import FENCE, INDEX_SNAPSHOT
+from acme_manager.common.storage.keys import FENCE, INDEX_SNAPSHOT
 from tests.bench.figures import ratio, say, spread, table
 from tests.bench.machine import cpu_of
 from tests.support.cluster import ring_flags

@@ -6,9 +6,9 @@ import gc
 import time
 import tracemalloc
 
-from acme_manager.ring.shared_map.entries import encode_map_message
-from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import summarize_map
+from acme_manager.server.ring.shared_map.entries import encode_map_message
+from acme_manager.server.ring.shared_map.store import ReplicatedMap
+from acme_manager.server.ring.shared_map.sync import summarize_map
 from tests.bench.figures import say, table
 from tests.support.map_replicas import assert_equal, everything, filled, sync, write
 

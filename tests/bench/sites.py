@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.leader_faults import wait_for_whole_cluster

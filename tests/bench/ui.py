@@ -21,12 +21,12 @@ import httpx
 import trio
 from playwright.sync_api import Browser, sync_playwright
 
-from acme_manager.util.concurrency import unwrap_single_exception
+from acme_manager.common.util.concurrency import unwrap_single_exception
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.servers import BenchFailed
 from tests.browser.browser_user import start_chromium
-from tests.unit.api.harness import ADMIN
+from tests.unit.server.api.harness import ADMIN
 
 _OVERVIEW_CERTIFICATES = 10_000
 _LIST_CERTIFICATES = 50_000

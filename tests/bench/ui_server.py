@@ -17,18 +17,18 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import RenewalState, compute_renewal_date
 from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time, to_unix_milliseconds
-from acme_manager.errors import IssuerUnavailable
-from acme_manager.services.activity.attempts import PREFIX
+from acme_manager.server.services.activity.attempts import PREFIX
 from tests.bench.figures import say
-from tests.unit.api.harness import Api
-from tests.unit.api.socket_server import open_server
-from tests.unit.services.harness import NOW, with_limits
-from tests.unit.services.limits.nodes import record_issuance
+from tests.unit.server.api.harness import Api
+from tests.unit.server.api.socket_server import open_server
+from tests.unit.server.services.harness import NOW, with_limits
+from tests.unit.server.services.limits.nodes import record_issuance
 
 _LIVES = (6, 47, 90, 90, 90, 198, 398)  # days
 _WINDOW = "20-30"

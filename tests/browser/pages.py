@@ -12,7 +12,7 @@ from playwright.sync_api import ViewportSize, expect
 from quart import Quart
 
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
-from acme_manager.web.routes import UI_BLUEPRINTS
+from acme_manager.server.web.routes import UI_BLUEPRINTS
 from tests.browser.browser_user import PHONE, BrowserUser
 from tests.browser.endpoints import add_checked_endpoint, build_endpoint_id
 from tests.browser.environment import Stage

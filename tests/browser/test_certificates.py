@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from playwright.sync_api import FilePayload, Page, Route, expect
 
-from acme_manager.web.rendering.templates import FLASH_MESSAGES
+from acme_manager.server.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.browser_user import BrowserUser
 from tests.browser.environment import Stage

@@ -11,17 +11,17 @@ import trio
 from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
+from acme_manager.common.errors import IssuanceFailed
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
-from acme_manager.errors import IssuanceFailed
-from acme_manager.web.rendering.templates import FLASH_MESSAGES
+from acme_manager.server.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.browser_user import PHONE, BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.pages import ISSUED_HEADING
 from tests.browser.server_thread import ServerThread, server_thread
-from tests.unit.api.audit.helpers import audited
-from tests.unit.api.socket_server import Server, open_server
-from tests.unit.services.harness import ALICE, NOW, certificate_params
+from tests.unit.server.api.audit.helpers import audited
+from tests.unit.server.api.socket_server import Server, open_server
+from tests.unit.server.services.harness import ALICE, NOW, certificate_params
 
 MANY = 24
 MUNICH = "xn--mnchen-3ya.example.com"

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import expect
 
-from acme_manager.web.rendering.templates import FLASH_MESSAGES
+from acme_manager.server.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.browser_user import PHONE
 from tests.browser.conftest import NewPerson
 from tests.browser.server_thread import ServerThread, server_thread
-from tests.unit.api.socket_server import Server, open_server
+from tests.unit.server.api.socket_server import Server, open_server
 
 CONNECTION_LOST = "Connection lost. Reload the page."
 

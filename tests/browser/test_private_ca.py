@@ -5,7 +5,7 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
-from acme_manager.web.rendering.templates import FLASH_MESSAGES
+from acme_manager.server.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.pages import too_wide_for_phone
 from tests.browser.server_thread import server_thread

@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 from playwright.sync_api import expect
 
-from acme_manager.web.rendering.templates import FLASH_MESSAGES
+from acme_manager.server.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.browser_user import BrowserUser
 from tests.browser.environment import Stage

@@ -6,7 +6,7 @@ import re
 
 from playwright.sync_api import expect
 
-from acme_manager.web.rendering.templates import FLASH_MESSAGES
+from acme_manager.server.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
 from tests.browser.pages import ISSUED_HEADING

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 import attrs
 import pytest
 
+from acme_manager.common.errors import DnsFailed, DomainValidationFailed, IssuanceFailed
+from acme_manager.common.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
+from acme_manager.common.ports.issuance import PlacedOrder
 from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
-from acme_manager.errors import DnsFailed, DomainValidationFailed, IssuanceFailed
-from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
-from acme_manager.ports.issuance import PlacedOrder
 from tests.contracts.issuer_contract import CaUnderTest, RecordingSolver
 from tests.integration.issuance.helpers import Record, issue, make_foreign_leaf, make_request
-from tests.unit.issuance.harness import MemorySolver
+from tests.unit.server.issuance.harness import MemorySolver
 
 
 @attrs.define(kw_only=True)

@@ -13,9 +13,9 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.ports.storage import Storage
-from acme_manager.storage.vault import open_vault
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.ports.storage import Storage
+from acme_manager.common.storage.vault import open_vault
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role
 from tests.support.servers.openbao import openbao

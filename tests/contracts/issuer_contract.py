@@ -8,6 +8,9 @@ from contextlib import asynccontextmanager
 import attrs
 import pytest
 
+from acme_manager.common.errors import IssuanceFailed
+from acme_manager.common.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
+from acme_manager.common.ports.issuance import IssuanceStep, Issuer, PlacedOrder
 from acme_manager.domain.certificates.keys import (
     KeyType,
     compute_ari_certificate_id,
@@ -16,9 +19,6 @@ from acme_manager.domain.certificates.keys import (
     leaf_matches_csr_key,
     parse_leaf_certificate,
 )
-from acme_manager.errors import IssuanceFailed
-from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
-from acme_manager.ports.issuance import IssuanceStep, Issuer, PlacedOrder
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import make_foreign_leaf, make_request
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.errors import InvalidRequest, StaleVersion
-from acme_manager.ports.storage import Storage, VersionedValue
+from acme_manager.common.errors import InvalidRequest, StaleVersion
+from acme_manager.common.ports.storage import Storage, VersionedValue
 
 ODD_NAMES = [
     "*.example.com",

@@ -10,19 +10,19 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import DnsLookup
-from acme_manager.dns.rate_limiter import DnsProviderRateLimiter
-from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
-from acme_manager.ports.challenges import DnsProvider
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.config.model import DnsConfig
+from acme_manager.common.ports.challenges import DnsProvider
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.dns.rate_limiter import DnsProviderRateLimiter
+from acme_manager.server.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from tests.integration.dns.servers import environ
 from tests.integration.dns.shipped import in_front_of, shipped_source
 from tests.support.program import Address
 from tests.support.servers.bind import bind
 from tests.support.servers.knot import knot
 from tests.support.servers.powerdns import powerdns
-from tests.unit.dns.fakes import MemoryProvider
+from tests.unit.server.dns.fakes import MemoryProvider
 
 ZONE = "example.test"
 NAME = "_acme-challenge.www.example.test"

@@ -16,22 +16,26 @@ import dns.tsig
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
-from acme_manager.config.model import DnsConfig
-from acme_manager.config.stored_dns_credentials import (
+from acme_manager.common.config.dns_provider_forms import DNS_PROVIDER_FORMS
+from acme_manager.common.config.model import DnsConfig
+from acme_manager.common.config.stored_dns_credentials import (
     DnsCredentialsParams,
     build_dns_credentials,
     normalize_dns_credentials,
 )
-from acme_manager.dev.zone import run_dev_nameserver
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.providers import ProviderSupportTier
-from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources, get_provider_documentation_link
-from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.common.errors import DnsFailed
+from acme_manager.common.ports.challenges import Challenge
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Challenge
+from acme_manager.server.dev.zone import run_dev_nameserver
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.providers import ProviderSupportTier
+from acme_manager.server.dns.registry import (
+    DnsProviderRegistry,
+    create_provider_sources,
+    get_provider_documentation_link,
+)
+from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.sources.lego import LegoProviderSource
 from tests.integration.dns.shipped import runner
 from tests.support.program import Address
 from tests.support.servers.dns_mocks.base import DnsApiMock, publish_txt

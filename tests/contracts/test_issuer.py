@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
 from tests.contracts.conftest import held
 from tests.contracts.issuer_contract import *  # noqa: F403 the tests of the contract
 from tests.contracts.issuer_contract import CaUnderTest
@@ -17,7 +17,7 @@ from tests.integration.issuance.helpers import opened
 from tests.integration.issuance.pki_site import create_engine, open_engines
 from tests.support.servers.openbao import openbao
 from tests.support.servers.pebble import pebble
-from tests.unit.issuance.harness import MemorySolver
+from tests.unit.server.issuance.harness import MemorySolver
 
 
 @asynccontextmanager

@@ -9,14 +9,14 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.errors import NotFound
-from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.ring.shared_map.large_values import find_orphaned_part_keys
+from acme_manager.common.errors import NotFound
+from acme_manager.server.ring.node import Ring, open_ring
+from acme_manager.server.ring.settings import RingAddress, RingSettings
+from acme_manager.server.ring.shared_map.large_values import find_orphaned_part_keys
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.harness import FixedClock
+from tests.unit.server.services.harness import FixedClock
 
 
 @pytest.fixture(params=["alone", "ring"])

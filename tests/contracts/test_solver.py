@@ -14,13 +14,13 @@ import trio
 from cryptography.x509 import ObjectIdentifier, load_pem_x509_certificate
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.common.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
+from acme_manager.common.errors import ChallengeNotFound
+from acme_manager.common.ports.challenges import Challenge, ChallengeSolver
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import ChallengeNotFound
-from acme_manager.ports.challenges import Challenge, ChallengeSolver
-from acme_manager.services.issuers.solvers import BuiltinHttpSolver, TlsAlpnSolver, build_store_solver
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver, TlsAlpnSolver, build_store_solver
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import config, environ
 from tests.integration.issuance.helpers import SystemClock
@@ -166,7 +166,7 @@ async def test_challenge_is_removed_after_error_or_cancellation(stage: SolverHar
 
 async def test_two_challenges_for_one_name_coexist(stage: SolverHarness) -> None:
     if stage.solver.type == "tls-alpn-01":
-        pytest.skip("they take turns: tests/unit/services/issuers/test_solvers.py")
+        pytest.skip("they take turns: tests/unit/server/services/issuers/test_solvers.py")
     first = stage.challenge("a", "one")
     second = stage.challenge("a", "two")
     async with stage.solver.present(await stage.solver.plan_records([first])):

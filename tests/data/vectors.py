@@ -13,8 +13,8 @@ from typing import Any
 
 import attrs
 
-from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
-from acme_manager.ring.protocol.messages import (
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.server.ring.protocol.messages import (
     Ack,
     AliveMessage,
     DeadMessage,
@@ -26,8 +26,8 @@ from acme_manager.ring.protocol.messages import (
     SuspectMessage,
     User,
 )
-from acme_manager.ring.protocol.streams import PushPull
-from acme_manager.ring.types import Address, MemberStatus
+from acme_manager.server.ring.protocol.streams import PushPull
+from acme_manager.server.ring.types import Address, MemberStatus
 
 
 @attrs.frozen(kw_only=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from acme_manager.util.concurrency import unwrap_single_exception
+from acme_manager.common.util.concurrency import unwrap_single_exception
 from tests.bench.figures import say
 from tests.dev_cluster.status import describe, fetch_all_statuses
 from tests.support.cluster import Cluster, open_cluster

@@ -17,13 +17,20 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 
-from acme_manager.acme_server.lineage import extract_serial_from_ari_id
+from acme_manager.common.errors import IssuanceFailed
+from acme_manager.common.ports.challenges import Challenge
+from acme_manager.common.ports.issuance import (
+    IssuedChain,
+    IssuerMetadata,
+    OrderRequest,
+    PlacedOrder,
+    RenewalInfo,
+    TrustBundle,
+)
 from acme_manager.domain.certificates.keys import load_der_csr
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
-from acme_manager.errors import IssuanceFailed
-from acme_manager.ports.challenges import Challenge
-from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, PlacedOrder, RenewalInfo, TrustBundle
+from acme_manager.server.acme_server.lineage import extract_serial_from_ari_id
 
 
 class MemoryCa:

@@ -11,15 +11,15 @@ from dns.rdatatype import RdataType
 from dns.rdatatype import to_text as type_text
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import DnsConfig
-from acme_manager.dns.challenge import list_name_and_parent_domains
-from acme_manager.dns.lookup import DnsLookup, PrimaryCnameQuery, ResolvedRecords
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.query import DnsServer
-from acme_manager.dns.registry import DnsProviderRegistry
-from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.dns.sources.builtin import BuiltInProviderSource, ProviderFactory
-from acme_manager.errors import DnsFailed
+from acme_manager.common.config.model import DnsConfig
+from acme_manager.common.errors import DnsFailed
+from acme_manager.server.dns.challenge import list_name_and_parent_domains
+from acme_manager.server.dns.lookup import DnsLookup, PrimaryCnameQuery, ResolvedRecords
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.query import DnsServer
+from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.sources.builtin import BuiltInProviderSource, ProviderFactory
 
 
 class MemoryLookup(DnsLookup):

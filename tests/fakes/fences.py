@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.errors import StorageUnavailable
-from acme_manager.ring.election.fence import FenceRecord
-from acme_manager.ring.election.messages import FenceWriteOutcome
-from acme_manager.ring.storage_guard.identity import StorageIdentity
+from acme_manager.common.errors import StorageUnavailable
+from acme_manager.server.ring.election.fence import FenceRecord
+from acme_manager.server.ring.election.messages import FenceWriteOutcome
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity
 
 
 class MemoryFence:

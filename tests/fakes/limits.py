@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 import attrs
 
-from acme_manager.errors import AcmeProblemDocument, IssuerRateLimited
+from acme_manager.common.errors import AcmeProblemDocument, IssuerRateLimited
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)

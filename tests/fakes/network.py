@@ -12,8 +12,13 @@ import attrs
 import trio
 from trio.testing import MemorySendStream, memory_stream_pair
 
-from acme_manager.ring.transport import MAX_INCOMING_STREAMS, ConnectionAcceptor, ConnectionHandler, TrafficCounters
-from acme_manager.ring.types import Address
+from acme_manager.server.ring.transport import (
+    MAX_INCOMING_STREAMS,
+    ConnectionAcceptor,
+    ConnectionHandler,
+    TrafficCounters,
+)
+from acme_manager.server.ring.types import Address
 
 
 @attrs.frozen(kw_only=True)

@@ -7,17 +7,17 @@ from collections.abc import Awaitable, Callable
 import attrs
 import trio
 
+from acme_manager.common.errors import IssuerUnavailable
+from acme_manager.common.ports.challenges import ChallengeSolver
+from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr
 from acme_manager.domain.versions.check import check_version
 from acme_manager.domain.versions.model import CaKind, Candidate, CurrentVersion, IssuingCa
-from acme_manager.errors import IssuerUnavailable
-from acme_manager.ports.challenges import ChallengeSolver
-from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
-from acme_manager.services.issuers.ca_identity import identify_ca
-from acme_manager.services.orders.acceptance import AcceptedChain, build_refusal_error, with_issued_chain
-from acme_manager.services.orders.driver import OrderDriver
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.services.issuers.ca_identity import identify_ca
+from acme_manager.server.services.orders.acceptance import AcceptedChain, build_refusal_error, with_issued_chain
+from acme_manager.server.services.orders.driver import OrderDriver
 
 CERTIFICATE_TIMEOUT = 30.0  # seconds
 _STATUS = {IssuanceStep.VALIDATED: "ready", IssuanceStep.FINALIZED: "processing"}

@@ -10,16 +10,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.errors import AccountRefused
-from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.pki_engine import PkiEngineApi
-from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.errors import AccountRefused
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.server.issuance.metrics import IssuanceMetrics
+from acme_manager.server.issuance.pki_engine import PkiEngineApi
+from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.private_ca.records import PrivateCaRecords
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 from tests.fakes.crl_ca import CrlCa
 
 _CA = CrlCa()

@@ -8,9 +8,9 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import Plugin
-from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.config.model import Plugin
+from acme_manager.common.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.common.util.clock import SystemClock
 
 
 def plugin(folder: Path, body: str, name: str = "p", *, first: str = "#!/bin/sh", **settings: Any) -> Plugin:

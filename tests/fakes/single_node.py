@@ -8,9 +8,9 @@ from typing import Any
 
 import trio
 
+from acme_manager.common.errors import Conflict, NotFound, NotLeader, Unavailable, WrongStorage
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import Conflict, NotFound, NotLeader, Unavailable, WrongStorage
-from acme_manager.ring.shared_map.store import MapChangeCallback, PrefixWatchers
+from acme_manager.server.ring.shared_map.store import MapChangeCallback, PrefixWatchers
 
 
 class SingleStorage:

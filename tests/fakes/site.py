@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from quart_trio import QuartTrio
 
-from acme_manager import asgi as site
-from acme_manager.http_server.app import ApiApplication
+from acme_manager.server import asgi as site
+from acme_manager.server.http_server.app import ApiApplication
 
 _ROUTES = ("url_map", "view_functions", "blueprints", "template_context_processors")
 _cached_routes: dict[str, Any] = {}

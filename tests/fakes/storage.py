@@ -10,10 +10,10 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.errors import StaleVersion
-from acme_manager.ports.clock import Clock
-from acme_manager.ports.storage import SecretVersionInfo, VersionedValue
-from acme_manager.storage.keys import (
+from acme_manager.common.errors import StaleVersion
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.ports.storage import SecretVersionInfo, VersionedValue
+from acme_manager.common.storage.keys import (
     OnRestore,
     build_internal_records_prefix,
     list_record_kinds,

@@ -15,9 +15,9 @@ from dns.rcode import SERVFAIL
 from dns.rdataclass import IN
 from dns.rdatatype import CNAME, SOA, RdataType
 
-from acme_manager.config.model import DnsConfig
-from acme_manager.dns.lookup import DnsLookup
-from acme_manager.dns.query import DnsServer
+from acme_manager.common.config.model import DnsConfig
+from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.dns.query import DnsServer
 
 _HEAD = "@ 300 IN SOA ns host {serial} 60 60 600 60\n@ 300 IN NS ns\nns 300 IN A 127.0.0.1\n"
 

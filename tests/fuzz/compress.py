@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import msgpack
 
-from acme_manager.ring.protocol.messages import MessageType
+from acme_manager.server.ring.protocol.messages import MessageType
 
 CLEAR, END = 256, 257
 

@@ -19,17 +19,17 @@ from unittest.mock import patch
 
 import attrs
 
-from acme_manager.ring.protocol import streams
-from acme_manager.ring.protocol.envelope import GossipEnvelope
-from acme_manager.ring.protocol.messages import (
+from acme_manager.server.ring.protocol import streams
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope
+from acme_manager.server.ring.protocol.messages import (
     Message,
     UnreadableCompoundPart,
     encode_compound_packet,
     encode_message,
     parse_packet_untrusted,
 )
-from acme_manager.ring.protocol.streams import PushPull, StreamMessageParser, encode_stream_message
-from acme_manager.ring.types import BadPacket
+from acme_manager.server.ring.protocol.streams import PushPull, StreamMessageParser, encode_stream_message
+from acme_manager.server.ring.types import BadPacket
 from tests.data.vectors import VECTORS, Vector
 from tests.fuzz.compress import bomb, compressed, with_crc, wrapped
 

@@ -38,14 +38,18 @@ CORES = {
         ["agent/diff.py", "agent/planning", "agent/state"],
         ["tests/property/test_client_plan.py", "tests/unit/agent"],
     ),
-    "election": Core(["ring/election"], ["tests/unit/ring", "tests/simulation/cluster"]),
+    "election": Core(["server/ring/election"], ["tests/unit/server/ring", "tests/simulation/cluster"]),
     "orders": Core(
-        ["services/orders"],
+        ["server/services/orders"],
         [
-            *(f"tests/unit/services/{name}" for name in ("orders", "certificates", "bulk_operations", "leader")),
-            *(f"tests/unit/services/{name}" for name in ("certificate_store", "revocation")),
-            *("tests/unit/issuance", "tests/unit/services/test_formats.py", "tests/unit/dns/test_rate_limiter.py"),
-            *(f"tests/unit/acme_server/test_{name}.py" for name in ("orders", "revocation")),
+            *(f"tests/unit/server/services/{name}" for name in ("orders", "certificates", "bulk_operations", "leader")),
+            *(f"tests/unit/server/services/{name}" for name in ("certificate_store", "revocation")),
+            *(
+                "tests/unit/server/issuance",
+                "tests/unit/server/services/test_formats.py",
+                "tests/unit/server/dns/test_rate_limiter.py",
+            ),
+            *(f"tests/unit/server/acme_server/test_{name}.py" for name in ("orders", "revocation")),
         ],
     ),
 }

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from acme_manager.domain.certificates.keys import encode_der_integer
-from acme_manager.issuance.documents import (
+from acme_manager.server.issuance.documents import (
     MAX_ARI_POLL_SECONDS,
     MIN_ARI_POLL_SECONDS,
     UnreadableResponse,

@@ -8,11 +8,11 @@ import yaml
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from acme_manager.config.document import read_yaml_document
-from acme_manager.config.load import load_config
-from acme_manager.config.model import CommonConfig, Config, IssuerConfig, Plugin, VaultConfig
-from acme_manager.config.schema import list_section_keys
-from acme_manager.errors import ConfigInvalid
+from acme_manager.common.config.document import read_yaml_document
+from acme_manager.common.config.load import load_config
+from acme_manager.common.config.model import CommonConfig, Config, IssuerConfig, Plugin, VaultConfig
+from acme_manager.common.config.schema import list_section_keys
+from acme_manager.common.errors import ConfigInvalid
 
 _keys = st.sampled_from(
     ["common", "issuer", "storage", "vault", "le"]

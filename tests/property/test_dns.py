@@ -12,7 +12,9 @@ import dns.rrset
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.dns.challenge import (
+from acme_manager.common.ports.challenges import Challenge
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.server.dns.challenge import (
     TxtRecord,
     compute_challenge_txt_value,
     get_challenge_record_name,
@@ -20,9 +22,7 @@ from acme_manager.dns.challenge import (
     list_name_and_parent_domains,
     parse_txt_challenge_record,
 )
-from acme_manager.dns.responses import evaluate_txt_response
-from acme_manager.domain.certificates.names import Identifier, IdentifierType
-from acme_manager.ports.challenges import Challenge
+from acme_manager.server.dns.responses import evaluate_txt_response
 
 labels = st.from_regex(r"[a-z0-9_]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True)
 names = st.lists(labels, min_size=1, max_size=6).map(".".join)

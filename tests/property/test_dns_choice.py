@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.config.model import AUTO, DnsConfig, DnsCredentials, DnsZone
-from acme_manager.dns.challenge import is_within_zone
-from acme_manager.dns.credentials import DnsProviderBinding, can_owner_use_credentials, select_provider_bindings
-from acme_manager.dns.lookup import ZoneQuerySettingsTable
-from acme_manager.errors import DnsFailed
+from acme_manager.common.config.model import AUTO, DnsConfig, DnsCredentials, DnsZone
+from acme_manager.common.errors import DnsFailed
+from acme_manager.server.dns.challenge import is_within_zone
+from acme_manager.server.dns.credentials import DnsProviderBinding, can_owner_use_credentials, select_provider_bindings
+from acme_manager.server.dns.lookup import ZoneQuerySettingsTable
 
 LABELS = st.sampled_from(["a", "b", "ab"])  # few, so that names are within each other, and ends of each other
 NAMES = st.lists(LABELS, min_size=1, max_size=4).map(".".join)

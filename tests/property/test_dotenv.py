@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.config import dotenv
+from acme_manager.common.config import dotenv
 
 _keys = st.from_regex(r"[A-Z_][A-Z0-9_]{0,8}", fullmatch=True)
 _awkward = st.text(alphabet=st.sampled_from("AB=:#\"'\\$ {}\n\r\texport_.-1é"), max_size=60)

@@ -5,9 +5,9 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.cli.goflags import UsageError, format_flag_value, parse_flags
-from acme_manager.config.flag_types import Flag, FlagType, FlagValue, list_declared_flags
-from acme_manager.config.model import Flags
+from acme_manager.common.cli.goflags import UsageError, format_flag_value, parse_flags
+from acme_manager.common.config.flag_types import Flag, FlagType, FlagValue, list_declared_flags
+from acme_manager.common.config.model import Flags
 
 FLAGS = list_declared_flags(Flags)
 _numbers = {

@@ -11,7 +11,7 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.config.model import CommonConfig
+from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, OutageForecast
@@ -23,16 +23,16 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
-from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
-from acme_manager.services.hosts.status.crls import list_most_urgent_crls
-from acme_manager.services.hosts.status.evaluator import HostState
-from acme_manager.services.hosts.status.outages import HostOutagePredictor
-from acme_manager.services.hosts.status.problems import HostProblemKind, iter_host_problems
-from acme_manager.services.hosts.status.queries import HostQuery
+from acme_manager.server.services.catalogue.host_crl_samples import HostCrlSamples
+from acme_manager.server.services.hosts.status.crls import list_most_urgent_crls
+from acme_manager.server.services.hosts.status.evaluator import HostState
+from acme_manager.server.services.hosts.status.outages import HostOutagePredictor
+from acme_manager.server.services.hosts.status.problems import HostProblemKind, iter_host_problems
+from acme_manager.server.services.hosts.status.queries import HostQuery
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
-from tests.unit.services.catalogue.harness import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
-from tests.unit.services.harness import NOW, make_host_registry, settings_with
+from tests.unit.server.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
+from tests.unit.server.services.catalogue.harness import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
+from tests.unit.server.services.harness import NOW, make_host_registry, settings_with
 
 OWNERS = ("alice", "alice", "alice", "bob")
 DOMAINS = ("a.example", "b.example")

@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 
-from acme_manager.ring.config import RingConfig
-from acme_manager.ring.members.membership import IncompatibleProtocol, SwimMembership
-from acme_manager.ring.members.rules import MAX_INCARNATION
-from acme_manager.ring.protocol.messages import (
+from acme_manager.server.ring.config import RingConfig
+from acme_manager.server.ring.members.membership import IncompatibleProtocol, SwimMembership
+from acme_manager.server.ring.members.rules import MAX_INCARNATION
+from acme_manager.server.ring.protocol.messages import (
     Ack,
     AliveMessage,
     DeadMessage,
@@ -27,7 +27,7 @@ from acme_manager.ring.protocol.messages import (
     User,
     parse_packet_untrusted,
 )
-from acme_manager.ring.types import (
+from acme_manager.server.ring.types import (
     Address,
     Effect,
     Member,

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from joserfc.jwk import ECKey, RSAKey
 
-from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
-from acme_manager.oidc.id_token import (
+from acme_manager.common.errors import IdentityProviderUnavailable, LoginFailed
+from acme_manager.server.oidc.id_token import (
     UnknownSigningKey,
     parse_discovery_document,
     parse_signing_keys,

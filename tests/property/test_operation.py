@@ -12,6 +12,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationFailure,
@@ -29,7 +30,6 @@ from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_go_time
-from acme_manager.errors import InvalidRequest
 
 BEGAN = 1_764_000_000_000
 _AT = datetime.fromtimestamp(BEGAN / 1000, UTC)

@@ -20,7 +20,7 @@ from acme_manager.domain.orders.order import (
     compute_poll_delay,
     merge_order_response,
 )
-from acme_manager.issuance.rate_limiter import AdaptiveRateLimiter
+from acme_manager.server.issuance.rate_limiter import AdaptiveRateLimiter
 
 times = st.floats(0, 1e9)
 orders = st.builds(

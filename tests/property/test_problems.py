@@ -10,8 +10,8 @@ import httpx
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.errors import AcmeManagerError
-from acme_manager.issuance.documents import (
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.server.issuance.documents import (
     UnreadableResponse,
     format_problem,
     parse_authorization,
@@ -19,8 +19,8 @@ from acme_manager.issuance.documents import (
     parse_order_identifiers,
     parse_problem,
 )
-from acme_manager.issuance.responses import build_response_error, find_acme_problem
-from acme_manager.issuance.transport import CaResponse
+from acme_manager.server.issuance.responses import build_response_error, find_acme_problem
+from acme_manager.server.issuance.transport import CaResponse
 
 scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=20)
 names = st.sampled_from(

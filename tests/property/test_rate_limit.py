@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
+from acme_manager.common.errors import RateLimited
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.errors import RateLimited
-from acme_manager.services.limits.order_limits import RequestLimit, Usage, count_order, refund_order
+from acme_manager.server.services.limits.order_limits import RequestLimit, Usage, count_order, refund_order
 
 ID = CertificateId("alice", "test", "example.com")
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.renewal.plan import RenewalWindow, parse_renewal_window, pick_renewal_time
-from acme_manager.errors import InvalidRequest
 
 instants = st.datetimes(datetime(2024, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 hypothesis wants naive bounds
 lifetimes = st.timedeltas(timedelta(hours=1), timedelta(days=400))

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
-from acme_manager.ring.protocol.lzw import decompress_untrusted
-from acme_manager.ring.protocol.messages import (
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.server.ring.protocol.lzw import decompress_untrusted
+from acme_manager.server.ring.protocol.messages import (
     Ack,
     AliveMessage,
     DeadMessage,
@@ -24,8 +24,13 @@ from acme_manager.ring.protocol.messages import (
     encode_message,
     parse_packet_untrusted,
 )
-from acme_manager.ring.protocol.streams import PushPull, StreamMessage, StreamMessageParser, encode_stream_message
-from acme_manager.ring.types import Address, MemberStatus
+from acme_manager.server.ring.protocol.streams import (
+    PushPull,
+    StreamMessage,
+    StreamMessageParser,
+    encode_stream_message,
+)
+from acme_manager.server.ring.types import Address, MemberStatus
 from tests.fuzz.compress import compressed, lzw, with_crc
 from tests.fuzz.ring import CORPUS, GROWTH, Mutator, Sample, campaign, check, megabytes
 

@@ -6,6 +6,7 @@ import attrs
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.limits import sizes
 from acme_manager.domain.limits.sizes import (
     limited_list_field,
@@ -14,7 +15,6 @@ from acme_manager.domain.limits.sizes import (
     truncate_text,
     validate_field_sizes,
 )
-from acme_manager.errors import InvalidRequest
 
 
 @attrs.frozen

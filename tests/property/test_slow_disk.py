@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from acme_manager.ring.election.leases import LeaseConfig
-from acme_manager.storage.embedded.timeouts import (
+from acme_manager.server.embedded_storage.timeouts import (
     DISK_PROBE_INTERVAL_SECONDS,
     DISK_PROBE_TIMEOUT_SECONDS,
     REQUEST_TIMEOUT_SECONDS,
     UNRESPONSIVE_TIMEOUT_SECONDS,
     WATCHDOG_TIMEOUT_SECONDS,
 )
+from acme_manager.server.ring.election.leases import LeaseConfig
 
 
 def test_disk_that_recovers_in_time_causes_no_leader_change() -> None:

@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from acme_manager.ring.shared_map import sync as sync_module
-from acme_manager.ring.shared_map.entries import SharedMapDigest, SharedMapEntry, Stamp, is_member_key
-from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS, ReplicatedMap, is_included_in_digest
+from acme_manager.server.ring.shared_map import sync as sync_module
+from acme_manager.server.ring.shared_map.entries import SharedMapDigest, SharedMapEntry, Stamp, is_member_key
+from acme_manager.server.ring.shared_map.store import TOMBSTONE_TTL_SECONDS, ReplicatedMap, is_included_in_digest
 from tests.property.strategies import examples
 from tests.support.map_replicas import assert_equal, everything, sync, write
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from acme_manager.ring.types import Address
+from acme_manager.server.ring.types import Address
 
 
 class Host(Protocol):

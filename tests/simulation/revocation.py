@@ -20,25 +20,25 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import CommonConfig, IssuerConfig
+from acme_manager.common.config.model import CommonConfig, IssuerConfig
+from acme_manager.common.ports.issuance import IssuedChain, OrderRequest, RenewalInfo
+from acme_manager.common.storage.keys import build_certificate_path
 from acme_manager.domain.certificates.certificate import stored_certificate_to_json
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.domain.orders.order import CaOrder
-from acme_manager.issuance.client import AcmeClient, CaRetryPolicy
-from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.transport import CaTransport, open_ca_transport
-from acme_manager.ports.issuance import IssuedChain, OrderRequest, RenewalInfo
-from acme_manager.storage.keys import build_certificate_path
+from acme_manager.server.issuance.client import AcmeClient, CaRetryPolicy
+from acme_manager.server.issuance.issuer import AcmeIssuer
+from acme_manager.server.issuance.metrics import IssuanceMetrics
+from acme_manager.server.issuance.transport import CaTransport, open_ca_transport
 from tests.bench.figures import say, table
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import virtual_clock
 from tests.fakes.limits import Gate, LetsEncrypt
 from tests.fakes.storage import MemoryStorage
 from tests.support.stored_certificates import issued
-from tests.unit.services.bulk_operations.harness import open_operating
-from tests.unit.services.harness import NOW
-from tests.unit.services.renewal.harness import MovingClock
+from tests.unit.server.services.bulk_operations.harness import open_operating
+from tests.unit.server.services.harness import NOW
+from tests.unit.server.services.renewal.harness import MovingClock
 
 HOUR = timedelta(hours=1)
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"

@@ -11,13 +11,13 @@ from random import Random
 
 import attrs
 
-from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.common.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
+from acme_manager.common.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS
-from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
-from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
-from acme_manager.services.settings import Settings
+from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.server.services.settings import Settings
 from tests.fakes.limits import DAY, HOUR, LetsEncrypt, list_excessive_refusals
 from tests.fakes.single_node import SingleNode
 

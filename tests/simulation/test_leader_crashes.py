@@ -18,19 +18,19 @@ import pytest
 import trio
 from cryptography import x509
 
+from acme_manager.common.errors import CertificateExists, CertificateNotFound, OrderInProgress
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInProgress
-from acme_manager.services.audit.context import acting_for
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.server.services.audit.context import acting_for
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.ca_quirks import CaQuirks
-from tests.unit.issuance.fake_ca import FakeCa
-from tests.unit.issuance.harness import open_test_issuer
-from tests.unit.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness
+from tests.unit.server.issuance.ca_quirks import CaQuirks
+from tests.unit.server.issuance.fake_ca import FakeCa
+from tests.unit.server.issuance.harness import open_test_issuer
+from tests.unit.server.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ANNA = AuditOrigin(actor="oidc anna")

@@ -10,11 +10,15 @@ from typing import Any
 
 import pytest
 
-from acme_manager.config.model import CommonConfig
+from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.limits.ca_rate_limits import INITIAL_CONCURRENT_ORDERS, CaRequestRates, get_ca_request_rates
-from acme_manager.issuance.client import CaRetryPolicy
-from acme_manager.issuance.rate_limiter import AdaptiveOrderConcurrency, AdaptiveRateLimiter, compute_connection_limit
-from acme_manager.util.backoff import Backoff
+from acme_manager.server.issuance.client import CaRetryPolicy
+from acme_manager.server.issuance.rate_limiter import (
+    AdaptiveOrderConcurrency,
+    AdaptiveRateLimiter,
+    compute_connection_limit,
+)
 from tests.fakes.limits import Gate
 
 STEPS = (0.0, 0.0, 2.0, 1.0, 0.1, 0.1, 0.0)  # seconds before each request of an order: DNS, the CA's validation, polls

@@ -19,8 +19,8 @@ from prometheus_client import CollectorRegistry
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.run import AgentRunner, AgentRunResult
-from acme_manager.cli.goflags import parse_flags_or_exit
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.cli.goflags import parse_flags_or_exit
+from acme_manager.common.util.clock import SystemClock
 from tests.support.fork_server import OurProgram, completed
 from tests.support.program import Program, new_folder
 
@@ -107,7 +107,7 @@ class Agent:
 
 
 _RUN_TIMEOUT_SECONDS = 120.0
-_ARGV = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
+_ARGV = (sys.executable, "-c", "import sys; from acme_manager.common.cli.start import client; sys.exit(client())")
 
 
 def agent_of(folder: Path, url: str, token: str) -> Agent:

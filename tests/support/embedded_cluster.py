@@ -17,12 +17,12 @@ import httpx
 import trio
 import yaml
 
-from acme_manager.config.embedded import StorageSecret
-from acme_manager.config.model import VaultConfig
-from acme_manager.storage.embedded.admin_client import BaoAdminClient
-from acme_manager.storage.embedded.administration import fetch_raft_state
-from acme_manager.storage.embedded.decisions import RaftServer
-from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.server.embedded_storage.admin_client import BaoAdminClient
+from acme_manager.server.embedded_storage.administration import fetch_raft_state
+from acme_manager.server.embedded_storage.decisions import RaftServer
 from tests.support.cluster import ring_flags
 from tests.support.fork_server import COMMAND_TIMEOUT_SECONDS, completed
 from tests.support.go_clock import set_clock

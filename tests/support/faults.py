@@ -19,8 +19,8 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.net.pool import HttpConnectionPool, parse_url, read_response_body
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.net.pool import HttpConnectionPool, parse_url, read_response_body
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.network_location import here
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS

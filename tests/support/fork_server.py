@@ -28,8 +28,8 @@ from typing import IO, Any
 import attrs
 import trio
 
-from acme_manager.errors import ConfigInvalid
-from acme_manager.sandbox.run import become_subreaper
+from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.sandbox.run import become_subreaper
 from tests.support.network_location import call_libc
 from tests.support.program import GO_VARIABLES, Process, Program, find_program
 
@@ -54,15 +54,15 @@ _POLL_INTERVAL_SECONDS = 0.001
 _LAZILY_IMPORTED_MODULES = (
     "httpcore",
     "cryptography.hazmat.backends.openssl",
-    "acme_manager.app",
+    "acme_manager.server.app",
     "acme_manager.agent.run",
     "acme_manager.agent.subcommands",
-    "acme_manager.cli.backup",
-    "acme_manager.cli.restore",
-    "acme_manager.cli.storage",
-    "acme_manager.dev.run",
-    "acme_manager.services.runtime.node_name",
-    "acme_manager.services.runtime.storage_node",
+    "acme_manager.server.cli.data.backup",
+    "acme_manager.server.cli.data.restore",
+    "acme_manager.server.cli.data.storage",
+    "acme_manager.server.dev.run",
+    "acme_manager.server.services.runtime.node_name",
+    "acme_manager.server.services.runtime.storage_node",
 )
 
 
@@ -235,11 +235,12 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     # The test run itself needs none of these modules.
     from jinja2 import FileSystemBytecodeCache  # noqa: PLC0415
 
+    from acme_manager.agent.cli import main as agent  # noqa: PLC0415
     from acme_manager.agent.verification import service_config  # noqa: PLC0415
-    from acme_manager.cli import agent, server  # noqa: PLC0415
-    from acme_manager.config.load import load_config  # noqa: PLC0415
+    from acme_manager.common.config.load import load_config  # noqa: PLC0415
     from acme_manager.domain.certificates.names import load_public_suffixes  # noqa: PLC0415
-    from acme_manager.web.rendering import templates  # noqa: PLC0415
+    from acme_manager.server.cli import main as server  # noqa: PLC0415
+    from acme_manager.server.web.rendering import templates  # noqa: PLC0415
 
     service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
     if template_cache:
@@ -254,7 +255,7 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
 
 def main(control: socket.socket, template_cache: str) -> int:
     """Fork a program for each request until the socket is closed. In a fork, return the program's exit code."""
-    from acme_manager.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
+    from acme_manager.common.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
 
     programs = _preload_programs(template_cache)
     gc.collect()
@@ -308,7 +309,7 @@ def _settle(
 
 def _shorten_presence_delays() -> None:
     from acme_manager.agent import daemon  # noqa: PLC0415 the test run itself needs none of these modules
-    from acme_manager.services.hosts.streams import disconnects, presence  # noqa: PLC0415
+    from acme_manager.server.services.hosts.streams import disconnects, presence  # noqa: PLC0415
 
     daemon.LongPollTimings = partial(daemon.LongPollTimings, min_wake_interval=1, max_retry_delay=2)
     presence._PUBLISH_INTERVAL_SECONDS = 1

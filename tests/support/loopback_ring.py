@@ -10,11 +10,11 @@ from datetime import UTC, datetime
 import attrs
 import trio
 
-from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.seeds import Seed, SeedLookup
-from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.ring.transport import UdpTcpTransport
-from acme_manager.ring.types import Address
+from acme_manager.server.ring.node import Ring, open_ring
+from acme_manager.server.ring.seeds import Seed, SeedLookup
+from acme_manager.server.ring.settings import RingAddress, RingSettings
+from acme_manager.server.ring.transport import UdpTcpTransport
+from acme_manager.server.ring.types import Address
 from tests.fakes.fences import MemoryFence
 from tests.support.program import EVERYWHERE, WAIT_TIMEOUT_SECONDS, free_port
 

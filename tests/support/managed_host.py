@@ -14,8 +14,8 @@ from cryptography import x509
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support.agent import Agent
 from tests.support.program import LOOPBACK
 

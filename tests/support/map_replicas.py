@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.ring.shared_map.entries import (
+from acme_manager.server.ring.shared_map.entries import (
     ZERO_STAMP,
     SharedMapEntry,
     encode_map_message,
     parse_map_message_untrusted,
 )
-from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import (
+from acme_manager.server.ring.shared_map.store import ReplicatedMap
+from acme_manager.server.ring.shared_map.sync import (
     REPLY_DECODER,
     REQUEST_DECODER,
     DeltaSyncInitiator,

@@ -1,4 +1,4 @@
-"""Selects where sockets are created and programs run: on this machine, or in a network namespace (see namespace_hosts.py).
+"""Selects where sockets are created and programs run: on this machine, or in a network namespace (namespace_hosts.py).
 
 Code inside `with place.here():`, and every task started there, uses that place transparently. Trio's sockets, and thus
 those of httpx and dnspython, are created there, and `free_ports` checks ports there. A Program always runs at the place

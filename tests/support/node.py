@@ -98,8 +98,8 @@ def new_node(
 
     `storage` replaces that section of the file, and `sections` adds other sections. dns-01 records are written to
     `dns`. A node with a `name` needs ring flags; without a name, the node is a cluster of one. `command` starts the
-    node, like COMMAND; by default the node is forked (tests/support/fork_server.py). With `a_day_later`, the node destroys
-    expired data as if it had run for a day.
+    node, like COMMAND; by default the node is forked (tests/support/fork_server.py). With `a_day_later`, the node
+    destroys expired data as if it had run for a day.
     """
     where = new_folder(folder, "node")
     address = f"{here().address}:{port or free_port()}"

@@ -10,8 +10,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.keys import build_x509_name, generate_private_key, key_to_pem, parse_key_type
-from acme_manager.util.clock import SystemClock
 
 
 @cache

@@ -22,7 +22,7 @@ from quart import Blueprint, Quart
 
 import acme_manager
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
-from acme_manager.http_server import openapi
+from acme_manager.server.http_server import openapi
 
 SNAPSHOT = Path(__file__).parents[1] / "data" / "serialized-names.txt"
 UPDATE_COMMAND = ".venv/bin/python -m tests.support.serialized_names"

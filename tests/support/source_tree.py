@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import attrs
@@ -28,11 +29,13 @@ class SourceTree:
         """The command that starts the agent, for the `command` of `Agent.serving`."""
         return self._build_command("client")
 
-    def _build_command(self, entry_point: str) -> tuple[str, ...]:
+    def _build_command(self, program: str) -> tuple[str, ...]:
+        project = tomllib.loads((self.folder / "pyproject.toml").read_text())["project"]
+        module, entry_point = project["scripts"][f"acme-manager-{program}"].split(":")
         statements = (
             "import sys",
             f"sys.path[0] = {str(self.folder)!r}",
-            f"from acme_manager.cli.start import {entry_point}",
+            f"from {module} import {entry_point}",
             f"sys.exit({entry_point}())",
         )
         return sys.executable, "-c", "; ".join(statements)

@@ -14,6 +14,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from acme_manager.common.storage.keys import INDEX_SNAPSHOT, build_certificate_path
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
@@ -23,8 +25,6 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.storage.keys import INDEX_SNAPSHOT, build_certificate_path
-from acme_manager.util.concurrency import map_concurrently
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, OpenBao
 
 OWNERS = 40

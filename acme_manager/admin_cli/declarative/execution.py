@@ -19,7 +19,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, Ex
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count
-from acme_manager.object_ids import strip_default_owner
+from acme_manager.common.portable.object_ids import strip_default_owner
 
 Status = Literal["applied", "failed", "pending", "skipped"]
 

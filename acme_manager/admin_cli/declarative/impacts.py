@@ -13,7 +13,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts, fetch_impacts_after_deletions
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_count
-from acme_manager.object_ids import strip_default_owner
+from acme_manager.common.portable.object_ids import strip_default_owner
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _NARROWING_KEYS = {

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from acme_manager.admin_cli.declarative.mistakes import Mistake
 from acme_manager.admin_cli.declarative.model import Field
 from acme_manager.admin_cli.declarative.parser import Declaration
-from acme_manager.object_ids import strip_default_owner
+from acme_manager.common.portable.object_ids import strip_default_owner
 
 
 def find_offline_mistakes(declarations: Sequence[Declaration]) -> Iterator[Mistake]:

@@ -14,7 +14,7 @@ from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.output import Color, print_json, print_line, print_note
 from acme_manager.admin_cli.text import escape_control_characters, format_count, format_value
-from acme_manager.object_ids import strip_default_owner
+from acme_manager.common.portable.object_ids import strip_default_owner
 
 _SYMBOL_BY_ACTION = {"create": "+", "rename": ">", "update": "~", "replace": "!", "delete": "-"}
 _COLOR_BY_ACTION: dict[str, Color] = {

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import msgspec
 
 from acme_manager.agent.config.model import Destination
-from acme_manager.config.schema import describe_misspelled_variable
+from acme_manager.common.config.schema import describe_misspelled_variable
 
 # Values of the column "Tested" in the manual.
 TESTED_WITH_MOCK = "mock"

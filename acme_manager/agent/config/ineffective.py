@@ -26,7 +26,7 @@ from acme_manager.agent.config.model import (
 )
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.config.schema import SettingError
+from acme_manager.common.config.schema import SettingError
 
 _KeyWarning = tuple[str, str]  # a key of a section, and the warning about it
 

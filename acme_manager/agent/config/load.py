@@ -55,13 +55,19 @@ from acme_manager.agent.files.layout import (
     get_certificate_paths,
 )
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.config import readers
-from acme_manager.config.document import PASTED_KEY_MESSAGE, KeyPath, ParseContext, YamlDocument, read_yaml_document
-from acme_manager.config.environment import with_vault_address, with_vault_variables
-from acme_manager.config.plugins import validate_plugins
-from acme_manager.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
-from acme_manager.config.vault import VaultConfig
-from acme_manager.config.warnings import (
+from acme_manager.common.config import readers
+from acme_manager.common.config.document import (
+    PASTED_KEY_MESSAGE,
+    KeyPath,
+    ParseContext,
+    YamlDocument,
+    read_yaml_document,
+)
+from acme_manager.common.config.environment import with_vault_address, with_vault_variables
+from acme_manager.common.config.plugins import validate_plugins
+from acme_manager.common.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
+from acme_manager.common.config.vault import VaultConfig
+from acme_manager.common.config.warnings import (
     describe_unexpanded_path,
     find_syntax_warnings,
     find_vault_warnings,
@@ -69,13 +75,13 @@ from acme_manager.config.warnings import (
     has_secrets,
     is_world_accessible,
 )
+from acme_manager.common.errors import ConfigInvalid, InvalidRequest, ValidationError
+from acme_manager.common.ports.clock import Clock
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.certificates.labels import validate_labels
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.domain.renewal.plan import parse_renewal_window
 from acme_manager.domain.text.sanitize import contains_private_key
-from acme_manager.errors import ConfigInvalid, InvalidRequest, ValidationError
-from acme_manager.ports.clock import Clock
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 

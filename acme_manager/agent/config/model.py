@@ -17,9 +17,12 @@ from typing import Annotated, Any
 import attrs
 from msgspec.structs import asdict
 
-from acme_manager.config import readers
-from acme_manager.config.schema import register_required_keys, register_section
-from acme_manager.config.vault import VaultConfig
+from acme_manager.common.config import readers
+from acme_manager.common.config.schema import register_required_keys, register_section
+from acme_manager.common.config.vault import VaultConfig
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.plugin_runner import locate_shipped_plugin
+from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.domain.certificates.certificate import (
     AGENT_SETTINGS,
     Certificate,
@@ -37,9 +40,6 @@ from acme_manager.domain.certificates.names import (
 )
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.times import parse_prometheus_duration
-from acme_manager.errors import InvalidRequest
-from acme_manager.plugin_runner import locate_shipped_plugin
-from acme_manager.tls_probe.target import parse_probe_target
 
 FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
 MODE_SETTINGS = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")

@@ -11,8 +11,8 @@ from pathlib import Path
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.formats import FORMATS_WITH_PRIVATE_KEY
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.config.schema import SettingError
-from acme_manager.config.warnings import is_world_accessible
+from acme_manager.common.config.schema import SettingError
+from acme_manager.common.config.warnings import is_world_accessible
 
 _SETTING = ("common", "certificate_keyfile_perm")
 _REMEDY = "use 0600, or 0640 and a 'group' on the certificate"

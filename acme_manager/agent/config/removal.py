@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from acme_manager.agent.config.load import load_agent_config
-from acme_manager.config.document import load_yaml_text
-from acme_manager.config.writing import write_config_file_atomically
-from acme_manager.config.yaml_text import remove_yaml_list_item
-from acme_manager.errors import InputRejected, InvalidRequest
-from acme_manager.util.files import describe_error_without_errno, read_text_file
+from acme_manager.common.config.document import load_yaml_text
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.config.yaml_text import remove_yaml_list_item
+from acme_manager.common.errors import InputRejected, InvalidRequest
+from acme_manager.common.util.files import describe_error_without_errno, read_text_file
 
 
 def remove_config_entry(path: Path, environ: Mapping[str, str], identity: str, *, dry_run: bool) -> None:

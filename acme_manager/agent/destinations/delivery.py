@@ -53,14 +53,14 @@ from acme_manager.agent.verification.probe import (
     verify_served_certificate,
 )
 from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS
-from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
-from acme_manager.errors import AcmeManagerError, OrderInProgress
-from acme_manager.plugin_runner import (
+from acme_manager.common.errors import AcmeManagerError, OrderInProgress
+from acme_manager.common.plugin_runner import (
     PluginRunner,
 )
-from acme_manager.tls_probe.target import parse_probe_target
-from acme_manager.util.concurrency import KeyedLocks, map_concurrently
+from acme_manager.common.tls_probe.target import parse_probe_target
+from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 
 _log = structlog.get_logger(__name__)
 _ATTEMPTS_BEFORE_CONFLICT_CHECK = 2  # per version, at a destination where another certificate keeps replacing it

@@ -28,7 +28,20 @@ from acme_manager.agent.state.model import (
     DeliveryFailureCause,
     DeliveryTarget,
 )
-from acme_manager.config.plugins import Plugin
+from acme_manager.common.config.plugins import Plugin
+from acme_manager.common.errors import AGENT_LOG_HINT, AcmeManagerError, InvalidRequest, ValidationError
+from acme_manager.common.plugin_runner import (
+    SHIPPED_PLUGIN_INTERPRETER,
+    PluginFailed,
+    PluginMetrics,
+    PluginRunner,
+    extract_string_items,
+    locate_shipped_plugin,
+)
+from acme_manager.common.sandbox.program import ProgramRefused
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.common.util.files import describe_error_without_errno, read_single_value_file
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import (
     encryption_to_key_type,
@@ -37,19 +50,6 @@ from acme_manager.domain.certificates.keys import (
     parse_leaf_certificate,
 )
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
-from acme_manager.errors import AGENT_LOG_HINT, AcmeManagerError, InvalidRequest, ValidationError
-from acme_manager.plugin_runner import (
-    SHIPPED_PLUGIN_INTERPRETER,
-    PluginFailed,
-    PluginMetrics,
-    PluginRunner,
-    extract_string_items,
-    locate_shipped_plugin,
-)
-from acme_manager.sandbox.program import ProgramRefused
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
-from acme_manager.util.files import describe_error_without_errno, read_single_value_file
 
 _PROTOCOL_VERSION = 1
 MAX_CONCURRENT_PROGRAMS = 4

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 
 from acme_manager.agent.files.formats import key_matches_certificate, key_matches_csr
+from acme_manager.common.errors import AcmeManagerError, StaleVersion
+from acme_manager.common.ports.storage import Storage
+from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.errors import AcmeManagerError, StaleVersion
-from acme_manager.ports.storage import Storage
-from acme_manager.storage import keys
 
 _MAX_WRITE_ATTEMPTS = 3  # if several hosts write the same backup at once
 _MAX_VERSIONS_SEARCHED = 10  # KV v2 keeps this many versions by default

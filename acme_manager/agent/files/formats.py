@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.hazmat.primitives.serialization.pkcs12 import load_pkcs12
 
 from acme_manager.agent.config.model import CertificateFileFormat, ConfiguredCertificate, KeyFormat
+from acme_manager.common.util.der import encode_der_element
 from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
 from acme_manager.domain.certificates.keys import (
     PrivateKey,
@@ -29,7 +30,6 @@ from acme_manager.domain.certificates.keys import (
     read_private_key,
 )
 from acme_manager.domain.certificates.names import parse_identifier, parse_san
-from acme_manager.util.der import encode_der_element
 
 # A new format is secret by default.
 FORMATS_WITH_PRIVATE_KEY = frozenset(CertificateFileFormat) - {

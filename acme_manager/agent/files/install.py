@@ -59,8 +59,8 @@ from acme_manager.agent.files.permissions import (
 )
 from acme_manager.agent.files.replaced_keys import save_last_key_copies
 from acme_manager.agent.verification.service_config import find_config_file_referencing
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
-from acme_manager.errors import AcmeManagerError
 
 _DEFAULT_FILE_MODE = 0o600
 _OTHERS_READ = 0o004

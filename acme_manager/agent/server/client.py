@@ -47,6 +47,13 @@ from acme_manager.agent.server.errors import (
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.common.errors import OrderInProgress
+from acme_manager.common.net.errors import (
+    CLIENT_CERTIFICATE_REQUIRED_MESSAGE,
+)
+from acme_manager.common.net.pool import ProxyAwareHttpTransport
+from acme_manager.common.net.tls import create_client_tls_context
+from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.certificates.certificate import (
     AGENT_SETTINGS,
     Certificate,
@@ -61,13 +68,6 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.domain.times import parse_http_date
-from acme_manager.errors import OrderInProgress
-from acme_manager.net.errors import (
-    CLIENT_CERTIFICATE_REQUIRED_MESSAGE,
-)
-from acme_manager.net.pool import ProxyAwareHttpTransport
-from acme_manager.net.tls import create_client_tls_context
-from acme_manager.util.backoff import Backoff
 
 _log = structlog.get_logger(__name__)
 _USER_AGENT_HEADERS = {"User-Agent": f"acme-manager-client/{__version__}"}

@@ -34,16 +34,20 @@ from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import PIN_MISMATCH_VERIFY_CODE, ServerRejectedRequest, ServerUnavailable
-from acme_manager.config import readers
+from acme_manager.common.config import readers
+from acme_manager.common.errors import ConfigInvalid, ValidationError, make_setting_error
+from acme_manager.common.net.proxy_config import ProxyUnusable, select_proxy_for_url
+from acme_manager.common.net.tls import (
+    create_client_tls_context,
+    create_unverified_tls_context,
+    get_trust_store_fingerprint,
+)
+from acme_manager.common.net.tls_files import UnusableTlsFile, load_certificate_and_key
+from acme_manager.common.portable.server_url import API_PATH, normalize_server_url
+from acme_manager.common.util.files import read_single_value_file
 from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.sanitize import clean_pasted_secret
-from acme_manager.errors import ConfigInvalid, ValidationError, make_setting_error
-from acme_manager.net.proxy_config import ProxyUnusable, select_proxy_for_url
-from acme_manager.net.tls import create_client_tls_context, create_unverified_tls_context, get_trust_store_fingerprint
-from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
-from acme_manager.server_url import API_PATH, normalize_server_url
-from acme_manager.util.files import read_single_value_file
 
 _log = structlog.get_logger(__name__)
 TOKEN_CREDENTIAL_NAME = "acme-manager-token"  # the systemd credential with the token (`LoadCredential=`)  # noqa: S105 not a secret

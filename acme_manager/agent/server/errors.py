@@ -12,17 +12,17 @@ import httpx
 from acme_manager.agent.server.connection import (
     ServerConnectionSettings,
 )
-from acme_manager.domain.text.encoding import parse_json_object_or_none
-from acme_manager.errors import AcmeManagerError
-from acme_manager.net.errors import (
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.net.errors import (
     CLIENT_CERTIFICATE_REQUIRED_MESSAGE,
     choose_untrusted_certificate_advice,
     describe_html_page,
     find_certificate_verification_error,
     iter_error_chain,
 )
-from acme_manager.net.proxy_transport import PROXY_HINT_EXTENSION
-from acme_manager.util.systemd import format_flag_change_hint
+from acme_manager.common.net.proxy_transport import PROXY_HINT_EXTENSION
+from acme_manager.common.util.systemd import format_flag_change_hint
+from acme_manager.domain.text.encoding import parse_json_object_or_none
 
 PIN_MISMATCH_VERIFY_CODE = -1  # `verify_code` of the error raised when the pinned key does not match
 API_PREFIX = "/api/v1"

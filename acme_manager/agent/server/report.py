@@ -16,12 +16,12 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
 from acme_manager.domain.hosts import host_report
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds
-from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
 _TRUNCATION_MARK = " [truncated]"

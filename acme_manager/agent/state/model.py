@@ -22,8 +22,8 @@ import attrs
 import msgspec
 from cattrs import Converter
 
+from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.util.backoff import Backoff
 
 T = TypeVar("T")
 

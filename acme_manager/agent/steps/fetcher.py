@@ -30,10 +30,10 @@ from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider
 from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate
 from acme_manager.agent.steps.orders import CertificateOrderer
+from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.times import format_approximate_duration
-from acme_manager.errors import OrderInProgress
 
 _log = structlog.get_logger(__name__)
 _MAX_CA_CLOCK_AHEAD_SECONDS = 900.0

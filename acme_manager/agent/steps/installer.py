@@ -24,10 +24,10 @@ from acme_manager.agent.files.key_origins import AgentKey
 from acme_manager.agent.planning.model import PlannedStep
 from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState
 from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text
-from acme_manager.errors import AcmeManagerError
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)

@@ -6,7 +6,7 @@ import msgspec
 
 from acme_manager.agent.config.model import ConfiguredCertificate
 from acme_manager.agent.planning.model import PlannedStep
-from acme_manager.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError
 
 
 class PlannedStepFailed(AcmeManagerError):

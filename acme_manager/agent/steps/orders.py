@@ -24,10 +24,10 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider
 from acme_manager.agent.steps.model import OrderRetryState, PlannedStepFailed, require_configured_certificate
+from acme_manager.common.errors import OrderInProgress
+from acme_manager.common.plugin_runner import PluginRunner
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.keys import hash_pem_text
-from acme_manager.errors import OrderInProgress
-from acme_manager.plugin_runner import PluginRunner
 
 _log = structlog.get_logger(__name__)
 

@@ -11,11 +11,11 @@ from cryptography import x509
 
 from acme_manager.agent.verification.evidence import EvidenceByIdentity, KnownPort
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.verification import (
     get_covering_wildcard,
 )
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.util.clock import SystemClock
 
 _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE = 10
 

@@ -24,7 +24,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.target import ProbeTarget
 
 _log = structlog.get_logger(__name__)
 

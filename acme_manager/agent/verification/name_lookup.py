@@ -11,7 +11,7 @@ import trio
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.agent.verification.sites import HostSites, select_external_addresses
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.util.concurrency import map_concurrently
 
 _LOOKUP_TIMEOUT_SECONDS = 10.0  # for all names
 _MAX_CONCURRENT_LOOKUPS = 16

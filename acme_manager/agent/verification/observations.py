@@ -14,6 +14,7 @@ import msgspec
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.sites import PortSites
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
@@ -22,7 +23,6 @@ from acme_manager.domain.hosts.verification import (
     is_name_covered,
     shares_name,
 )
-from acme_manager.tls_probe.leaf import LeafCertificate
 
 
 class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.probe import NO_NAME
+from acme_manager.common.tls_probe.handshake import fetch_served_certificate, is_unanswered_probe
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
+from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.times import SECONDS_PER_DAY
-from acme_manager.tls_probe.handshake import fetch_served_certificate, is_unanswered_probe
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
-from acme_manager.tls_probe.target import ProbeTarget
 
 _PROBE_TIMEOUT_SECONDS = 10.0
 _SLOW_PROBE_SECONDS = 3.0  # after such a probe without an answer, the port's other names wait for the next update

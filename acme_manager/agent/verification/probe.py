@@ -15,6 +15,18 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from acme_manager.common.tls_probe.advice import describe_check_failure
+from acme_manager.common.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, fetch_served_certificate, is_ip_address
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.starttls import (
+    SINGLE_CERTIFICATE_PROTOCOLS,
+    ProbeInconclusive,
+    TlsHandshakeRefused,
+    TlsUnavailable,
+)
+from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.hosts.host_report import (
@@ -32,18 +44,6 @@ from acme_manager.domain.hosts.verification import (
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
-from acme_manager.tls_probe.advice import describe_check_failure
-from acme_manager.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, fetch_served_certificate, is_ip_address
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.starttls import (
-    SINGLE_CERTIFICATE_PROTOCOLS,
-    ProbeInconclusive,
-    TlsHandshakeRefused,
-    TlsUnavailable,
-)
-from acme_manager.tls_probe.target import ProbeTarget
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
 
 RELOAD_WAIT_SECONDS = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
 _OVERDUE_LIFETIME_DIVISOR = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal

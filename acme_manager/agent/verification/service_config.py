@@ -15,10 +15,10 @@ from pathlib import Path
 from threading import Thread
 
 from acme_manager.agent.verification.listeners import TcpListener, read_process_file
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
 from acme_manager.domain.hosts.host_report import MAX_UNMANAGED_CERTIFICATES
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.util.files import get_file_fingerprints
 
 _CONFIG_ROOT = Path("/etc")
 SEARCH_TIMED_OUT = f"the search in {_CONFIG_ROOT} for services that use its files timed out"

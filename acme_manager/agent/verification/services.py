@@ -34,16 +34,16 @@ from acme_manager.agent.verification.service_config import (
 )
 from acme_manager.agent.verification.sites import HostSites, PortSites, locate_sites
 from acme_manager.agent.verification.web_servers import WebServerConfigCache
+from acme_manager.common.tls_probe.handshake import open_tcp_connection
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.starttls import (
+    SINGLE_CERTIFICATE_PROTOCOLS,
+)
+from acme_manager.common.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT
+from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.tls_probe.handshake import open_tcp_connection
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.starttls import (
-    SINGLE_CERTIFICATE_PROTOCOLS,
-)
-from acme_manager.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT
-from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _HTTPS_PORT = 443  # also 8443 and the like: such a service may have many certificates, for different names
 # Services on these ports print the data that they receive, or treat a handshake as an attack.

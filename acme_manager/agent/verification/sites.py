@@ -13,9 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.verification.listeners import TcpListener, list_local_addresses
 from acme_manager.agent.verification.web_servers import WebServerConfig
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.target import ProbeTarget
-from acme_manager.web_config.model import (
+from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
     ANY_IPV6_ADDRESS,
@@ -24,6 +22,8 @@ from acme_manager.web_config.model import (
     SiteAddress,
     list_arguments,
 )
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.target import ProbeTarget
 
 _ANY_ADDRESSES = (ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, ANY_ADDRESS)
 _LOOPBACK_NETWORK = IPv4Network("127.0.0.0/8")

@@ -48,11 +48,11 @@ from acme_manager.agent.verification.probe import (
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
+from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.target import ProbeTarget, parse_probe_target
-from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _log = structlog.get_logger(__name__)
 

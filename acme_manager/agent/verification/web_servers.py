@@ -14,13 +14,13 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.verification.listeners import TcpListener, find_main_process
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.web_config.apache import read_apache_sites
-from acme_manager.web_config.certificates import read_site_leaves
-from acme_manager.web_config.files import ConfigFiles
-from acme_manager.web_config.haproxy import read_haproxy_sites
-from acme_manager.web_config.model import Site, WebConfigUnreadable
-from acme_manager.web_config.nginx import read_nginx_sites
+from acme_manager.agent.web_config.apache import read_apache_sites
+from acme_manager.agent.web_config.certificates import read_site_leaves
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.haproxy import read_haproxy_sites
+from acme_manager.agent.web_config.model import Site, WebConfigUnreadable
+from acme_manager.agent.web_config.nginx import read_nginx_sites
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 
 _MAX_PROGRAM_BYTES = 32 << 20
 _NGINX_TITLE = "nginx: master process "

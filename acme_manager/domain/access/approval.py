@@ -10,9 +10,9 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.patterns import list_unmatched_names, matches_any_pattern
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.errors import InvalidRequest
 
 ALL_ISSUERS = ""
 """The issuer of requests and approvals in the format of releases that did not record one."""

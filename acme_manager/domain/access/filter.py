@@ -11,11 +11,11 @@ from collections.abc import Callable, Collection
 
 import attrs
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.patterns import get_pattern_literal_suffix, list_unmatched_names, matches_any_pattern
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, is_server_certificate
 from acme_manager.domain.certificates.names import is_plain_ascii_domain, parse_identifier, parse_san
-from acme_manager.errors import InvalidRequest
 
 _MAX_CACHED_MATCHES = 20_000  # per list of patterns
 

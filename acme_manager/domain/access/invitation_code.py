@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from acme_manager.errors import InvalidRequest
+from acme_manager.common.errors import InvalidRequest
 
 _CODE_BYTES = 15
 _CONFUSABLE_DIGITS = str.maketrans("018", "olb")  # digits that no code has, mapped to the letters that they resemble

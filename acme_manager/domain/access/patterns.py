@@ -17,13 +17,13 @@ from fnmatch import fnmatchcase
 
 import idna
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.names import (
     SPIFFE_SCHEME,
     domain_to_unicode,
     is_plain_ascii_domain,
     parse_identifier,
 )
-from acme_manager.errors import InvalidRequest
 
 _MAX_COMPARISONS_PER_NAME = 100
 _SEARCHED_ELEMENTS_PER_COMPARISON = 8

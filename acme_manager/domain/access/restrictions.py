@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
+from acme_manager.common.errors import NameNotAllowed
 from acme_manager.domain.access.patterns import escape_glob_pattern, list_unmatched_names, matches_any_pattern
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
@@ -14,7 +15,6 @@ from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.certificates.confusables import format_did_you_mean, format_did_you_mean_domain
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import NameNotAllowed
 
 _MAX_COMPARED_NAMES = 100  # when looking for a similar name to suggest
 

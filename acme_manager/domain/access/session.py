@@ -2,8 +2,8 @@
 
 With single sign-on, an OpenID Connect provider confirms a user's identity, which determines the permissions.
 
-Sessions are not stored: the browser keeps them, encrypted (services/access/sessions/service.py), so any node can open them.
-Each request checks the session's credential again. If that is revoked, replaced or reconfigured, the session ends
+Sessions are not stored: the browser keeps them, encrypted (services/access/sessions/service.py), so any node can open
+them. Each request checks the session's credential again. If that is revoked, replaced or reconfigured, the session ends
 immediately.
 """
 

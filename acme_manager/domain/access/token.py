@@ -20,6 +20,7 @@ from typing import Any
 import attrs
 import msgspec
 
+from acme_manager.common.errors import NotAuthenticated
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
@@ -35,7 +36,6 @@ from acme_manager.domain.times import (
     parse_prometheus_duration,
     to_unix_milliseconds,
 )
-from acme_manager.errors import NotAuthenticated
 
 NEVER_EXPIRES = "Never"
 _CREATOR_PREFIX = "made by "

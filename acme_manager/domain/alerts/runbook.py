@@ -14,7 +14,7 @@ from importlib.resources import files
 
 import msgspec
 
-from acme_manager.service_manager import adapt_server_commands
+from acme_manager.common.util.service_manager import adapt_server_commands
 
 MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 """The address of the troubleshooting page, relative to `/ui/`."""

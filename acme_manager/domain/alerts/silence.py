@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.alerts.level import OUTAGE_RANK, WARNING_RANK, Level, compute_level
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.domain.times import parse_prometheus_duration
-from acme_manager.errors import InvalidRequest
 
 _MIN_DURATION = timedelta(minutes=1)
 _MAX_DURATION = timedelta(days=30)

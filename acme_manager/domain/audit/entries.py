@@ -13,6 +13,7 @@ from typing import Any
 import attrs
 import msgspec
 
+from acme_manager.common.errors import OUTCOME_UNKNOWN_ADVICE
 from acme_manager.domain.audit.actions import (
     DELETE_ACTION,
     DENIED_READ_ACTION,
@@ -29,7 +30,6 @@ from acme_manager.domain.audit.legacy import mentions_returned_key, parse_old_te
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
-from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
 ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet

@@ -17,6 +17,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.patterns import NamePatternMatcher, validate_pattern_complexity
 from acme_manager.domain.bulk_operations.confirmed_selection import ConfirmedSelection
 from acme_manager.domain.certificates.certificate import Certificate
@@ -36,7 +37,6 @@ from acme_manager.domain.renewal.plan import (
 )
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import InvalidRequest
 
 
 class BulkOperationKind(enum.StrEnum):

@@ -19,13 +19,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.hazmat.primitives.serialization.pkcs12 import PBES, serialize_key_and_certificates
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, SignatureAlgorithmOID
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.client_validation import find_longest_path, is_issued_by
 from acme_manager.domain.certificates.keys import describe_public_key, find_x509_extension, read_private_key
 from acme_manager.domain.dane import build_recommended_tlsa_record
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.limits.sizes import truncate_text
-from acme_manager.errors import InvalidRequest
 
 # PBKDF2 makes guessing a password expensive (20 ms). But a file's MAC also confirms a correct guess, and the library
 # always uses 2,048 rounds for the MAC. So only a long password protects a file.

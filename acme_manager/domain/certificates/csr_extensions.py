@@ -9,7 +9,7 @@ from __future__ import annotations
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.util.der import encode_der_element, list_der_children
+from acme_manager.common.util.der import encode_der_element, list_der_children
 
 _EXTENSION_REQUEST_OIDS_DER = (
     bytes.fromhex("06092a864886f70d01090e"),  # PKCS #9

@@ -32,6 +32,8 @@ from cryptography.hazmat.primitives.asymmetric.types import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.util.pki_files import PkiFile, PkiObjectKind, encode_pem_block
 from acme_manager.domain.certificates.csr_extensions import read_csr_extensions
 from acme_manager.domain.certificates.names import (
     SPIFFE_SCHEME,
@@ -43,8 +45,6 @@ from acme_manager.domain.certificates.names import (
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.errors import InvalidRequest
-from acme_manager.util.pki_files import PkiFile, PkiObjectKind, encode_pem_block
 
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey

@@ -23,9 +23,9 @@ import attrs
 import idna
 from publicsuffixlist import PublicSuffixList
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.limits.sizes import MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, truncate_text
 from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.errors import InvalidRequest
 
 # Host names can't have underscores, but private CAs issue for them and the Go original accepted them.
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]*[a-z0-9_])?", re.IGNORECASE)

@@ -13,6 +13,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.keys import (
     find_x509_extension,
     list_subject_alternative_names,
@@ -21,7 +22,6 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, domain_to_unicode, normalize_name
 from acme_manager.domain.limits.sizes import truncate_text
-from acme_manager.errors import InvalidRequest
 
 MAX_IDENTITY_CHARACTERS = 100
 

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.keys import (
     CA_KEY_USAGE,
     add_tls_extensions,
@@ -30,7 +31,6 @@ from acme_manager.domain.certificates.keys import (
     key_to_pem,
 )
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
-from acme_manager.errors import InvalidRequest
 
 _HKDF_SALT = b"acme-manager server identity v1"
 _P256_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551

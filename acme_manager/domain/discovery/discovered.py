@@ -17,6 +17,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.util.pki_files import PkiFile, PkiFileError
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
@@ -31,8 +33,6 @@ from acme_manager.domain.hosts.verification import (
 )
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.domain.times import SECONDS_PER_DAY
-from acme_manager.errors import InvalidRequest
-from acme_manager.util.pki_files import PkiFile, PkiFileError
 
 AGENT_SOURCE_TEMPLATE = "agent on {}"  # the source name of a host's agent
 ENDPOINT_SOURCE_TEMPLATE = "endpoint {}"  # the source name of a monitored endpoint, with its ID

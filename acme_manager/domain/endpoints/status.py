@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from acme_manager.common.portable.object_ids import append_owner
+from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
@@ -17,8 +19,6 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.hosts.verification import get_covering_wildcard
-from acme_manager.object_ids import append_owner
-from acme_manager.util.paging import SortKey
 
 _MAX_ENDPOINTS_PER_ALERT = 5
 _RANK_BY_LEVEL = {level: rank for rank, level in enumerate(HealthLevel)}

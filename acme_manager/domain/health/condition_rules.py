@@ -11,6 +11,7 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
+from acme_manager.common.errors import LEADER_LOG_HINT
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointEvidence
@@ -29,7 +30,6 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_depl
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import LEADER_LOG_HINT
 
 URGENT_REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED})
 """The problems that a failing renewal must not hide."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
@@ -30,7 +31,6 @@ from acme_manager.domain.health.status_labels import (
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
-from acme_manager.errors import InvalidRequest
 
 # A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
 _EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY

@@ -12,9 +12,9 @@ import attrs
 from cattrs import Converter
 from cattrs.gen import make_dict_unstructure_fn
 
+from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
-from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 
 MAX_REPORTED_CERTIFICATES = 1000
 MAX_REASON_CHARACTERS = 500

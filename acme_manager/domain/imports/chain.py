@@ -10,6 +10,8 @@ from datetime import datetime
 import msgspec
 from cryptography import x509
 
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.util.pki_files import to_pem
 from acme_manager.domain.certificates.client_validation import (
     UNKNOWN_ROOTS,
     TrustStore,
@@ -29,8 +31,6 @@ from acme_manager.domain.discovery.pem_files import is_ca_certificate
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import KIB, MAX_IMPORTED_CHAIN_BYTES, truncate_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import InvalidRequest
-from acme_manager.util.pki_files import to_pem
 
 _MAX_LABEL_CHARACTERS = 63  # RFC 1035 section 2.3.4
 _MAX_QUOTED_NAME_CHARACTERS = 150

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, CertificateId
 from acme_manager.domain.certificates.names import clean_pasted_name, clean_pasted_names
 from acme_manager.domain.limits.sizes import (
@@ -14,7 +15,6 @@ from acme_manager.domain.limits.sizes import (
     limited_text_field,
 )
 from acme_manager.domain.orders.http_challenge import to_stored_challenge_name
-from acme_manager.errors import InvalidRequest
 
 
 @attrs.frozen(kw_only=True)

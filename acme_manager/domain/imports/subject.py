@@ -9,9 +9,9 @@ from typing import Any
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.keys import list_subject_alternative_names
 from acme_manager.domain.certificates.names import normalize_name
-from acme_manager.errors import InvalidRequest
 
 _EXTRA_ATTRIBUTES = {"emailAddress": NameOID.EMAIL_ADDRESS, "serialNumber": NameOID.SERIAL_NUMBER}
 _SEPARATOR_WITH_SPACES = re.compile(r"(?<!\\),\s+")

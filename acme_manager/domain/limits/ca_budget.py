@@ -13,10 +13,10 @@ from functools import partial
 
 import msgspec
 
+from acme_manager.common.errors import AcmeProblemDocument
 from acme_manager.domain.certificates.names import Identifier, get_registered_domain
 from acme_manager.domain.clock_skew import is_recorded_in_future, should_wait_until
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, RateLimitKind, RenewalExemption, TokenBucketLimit
-from acme_manager.errors import AcmeProblemDocument
 
 # Problem types of a failed validation. `unauthorized` counts only with a name: CAs also use it for untrusted accounts.
 _VALIDATION_PROBLEM_CODES = frozenset({"caa", "connection", "dns", "dnssec", "incorrectResponse", "tls"})

@@ -14,8 +14,8 @@ from typing import Any
 import attrs
 import msgspec
 
+from acme_manager.common.errors import ValidationError, raise_validation_errors
 from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.errors import ValidationError, raise_validation_errors
 
 KIB = 1024
 

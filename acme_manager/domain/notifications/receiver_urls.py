@@ -12,8 +12,8 @@ import re
 from collections.abc import Iterable
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import InvalidRequest
 
 MAX_URL_CHARACTERS = 2000
 

@@ -17,13 +17,13 @@ from datetime import UTC, datetime, tzinfo
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.level import WARNING_RANK, Level, compute_level
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import SECONDS_PER_DAY, format_utc_time_with_month_name
-from acme_manager.util.backoff import Backoff
 
 RESOLVED_ID_SUFFIX = "-over"  # all notification IDs of one alert are equal up to the first dash
 DIGEST_KEY = "digest"  # represents the monthly digest among the alert keys

@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager import errors
+from acme_manager.common import errors
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link
 from acme_manager.domain.renewal.plan import RenewalState, compute_jitter_fraction, get_validity_period

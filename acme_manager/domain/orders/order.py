@@ -10,8 +10,8 @@ import enum
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.errors import AcmeProblemDocument
-from acme_manager.util.backoff import Backoff
+from acme_manager.common.errors import AcmeProblemDocument
+from acme_manager.common.util.backoff import Backoff
 
 _FIRST_POLL_DELAY_SECONDS = 0.01
 POLL_BACKOFF = Backoff(0.1, 5.0, growth_factor=1.5)

@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.common.errors import Conflict, InvalidRequest
 from acme_manager.domain.certificates.client_validation import (
     CertificationPath,
     DefectKind,
@@ -37,7 +38,6 @@ from acme_manager.domain.discovery.pem_files import is_ca_certificate
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, read_revoked_serials
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.private_ca.crl_location import build_crl_distribution_points
-from acme_manager.errors import Conflict, InvalidRequest
 
 INTERMEDIATE_ACTIVATION_DELAY = timedelta(days=7)
 """How long a new intermediate waits until it signs. By then, hosts have its certificate and its CRL."""

@@ -13,10 +13,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, BundledCrl, parse_crl_bundle
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import InvalidRequest
 
 E = TypeVar("E", bound=x509.ExtensionType)
 

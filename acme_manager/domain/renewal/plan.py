@@ -21,11 +21,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.renewal.calendar import RenewalCalendar
 from acme_manager.domain.times import format_go_time, format_utc_time, from_unix_milliseconds, parse_go_time
-from acme_manager.errors import InvalidRequest
 
 _MAX_ATTEMPT_INTERVAL = timedelta(days=199)  # half the maximum lifetime at a public CA
 

@@ -12,10 +12,10 @@ import unicodedata
 from collections.abc import Iterator
 from contextlib import suppress
 
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.util.files import convert_utf16_to_utf8
+from acme_manager.common.util.pki_files import PkiFile, encode_pem_block
 from acme_manager.domain.text.encoding import decode_base64_or_empty
-from acme_manager.errors import InvalidRequest
-from acme_manager.util.files import convert_utf16_to_utf8
-from acme_manager.util.pki_files import PkiFile, encode_pem_block
 
 _CLEAN_SECRET = re.compile(r"[\w+/.~-]*={0,2}", re.ASCII)
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"

@@ -12,11 +12,11 @@ from unicodedata import normalize
 
 import msgspec
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import KEY_TYPE_PATTERN, normalize_key_type
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
 from acme_manager.domain.limits.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
-from acme_manager.errors import InvalidRequest
 
 _NUMBER_LABEL = re.compile(
     r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256)"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
+from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 
 from cryptography import x509
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle, describe_chain_gap, describe_lost_intermediate
 from acme_manager.domain.certificates.client_validation import (
@@ -44,7 +45,6 @@ from acme_manager.domain.versions.model import (
     Verdict,
 )
 from acme_manager.domain.versions.trust import compare_cas, compare_purposes, compare_server_purpose
-from acme_manager.errors import InvalidRequest
 
 # A hold ends this long before the expiry, which leaves time for retries and for the deployment.
 _HOLD_MARGIN_LIFETIME_SHARE = 0.2

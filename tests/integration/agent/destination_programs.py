@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 from tests.support.program import PATH, new_folder
 from tests.support.tls import authority
 

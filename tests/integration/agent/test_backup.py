@@ -13,14 +13,14 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem, parse_rsa_or_ecdsa_key
+from acme_manager.common.errors import StorageDenied
+from acme_manager.common.storage.vault import open_vault
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
     encode_quoted_text,
     stored_certificate_to_json,
 )
-from acme_manager.errors import StorageDenied
-from acme_manager.storage.vault import open_vault
 from scripts.manual import blocks
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import CERTIFICATES, openbao

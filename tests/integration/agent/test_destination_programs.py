@@ -18,7 +18,7 @@ from moto.server import ThreadedMotoServer
 
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations.program import DestinationProgram
-from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.dns.shipped import runner
 from tests.support.preloaded_script import preloaded

@@ -14,8 +14,8 @@ import pytest
 from acme_manager.agent.destinations.program import DestinationProgram, DestinationProgramFailed
 from acme_manager.agent.state.model import DeliveryFailureCause
 from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 from acme_manager.domain.certificates.certificate import certificate_to_json
-from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.agent.kubernetes_pod import open_pod
 from tests.support.preloaded_script import preloaded

@@ -15,11 +15,11 @@ from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.list_tracker import ServerListTracker
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import CertificateId, compute_certificates_digest
-from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
-from tests.unit.api.socket_server import SOON, Recorder, Server, open_server, serving
-from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.server.api.socket_server import SOON, Recorder, Server, open_server, serving
+from tests.unit.server.services.harness import ALICE, certificate_params
 
 NOBODY = "http://127.0.0.1:1/api/v1"
 

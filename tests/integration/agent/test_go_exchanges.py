@@ -18,11 +18,11 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.config.model import CommonConfig
+from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.errors import AcmeProblemDocument, IssuanceFailed
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
-from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.integration.site import csr_for
-from tests.unit.api.socket_server import SOON, Server, open_server
+from tests.unit.server.api.socket_server import SOON, Server, open_server
 
 # fmt: off
 ORDER = [

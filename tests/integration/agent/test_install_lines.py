@@ -10,8 +10,8 @@ import trio
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.http_server.endpoint import ServerEndpoint
-from acme_manager.web.hosts.guides import build_installation_guides
+from acme_manager.server.http_server.endpoint import ServerEndpoint
+from acme_manager.server.web.hosts.guides import build_installation_guides
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.nginx import nginx
 from tests.support.tls import authority, client_context

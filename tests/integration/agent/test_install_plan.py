@@ -7,7 +7,7 @@ import re
 import attrs
 import pytest
 
-from acme_manager.setup.web_servers.routing import UNKNOWN_NAME, format_outcome_notes
+from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, format_outcome_notes
 from tests.integration.agent.web_server import KINDS, WebServer
 from tests.support.self_signed import write_certificate
 

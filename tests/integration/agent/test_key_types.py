@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.setup.web_servers.change import WebServerRefused
+from acme_manager.agent.setup.web_servers.change import WebServerRefused
 from tests.integration.agent.web_server import KINDS, NAME, WebServer
 from tests.support.self_signed import write_certificate
 

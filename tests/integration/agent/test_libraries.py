@@ -37,10 +37,10 @@ class OnlyLocked:
             raise ModuleNotFoundError(f"no module {name!r} on this host", name=name)
 
 sys.meta_path.insert(0, OnlyLocked)
-from acme_manager.cli import start
+from acme_manager.common.cli import start
 code = start.client()
 print(*{one.partition(".")[0] for one in sys.modules} & set(there) - {"acme_manager"})
-for one in ("agent.subcommands", "agent.adopt", "storage.vault"):
+for one in ("agent.subcommands", "agent.adopt", "common.storage.vault"):
     import_module(f"acme_manager.{one}")
 sys.exit(code)
 """

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.tls_probe.handshake import fetch_served_certificate
-from acme_manager.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.handshake import fetch_served_certificate
+from acme_manager.common.tls_probe.target import ProbeTarget
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program, free_port
 from tests.support.self_signed import write_certificate

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.tls_probe.handshake import fetch_served_certificate
-from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsUnavailable
-from acme_manager.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.handshake import fetch_served_certificate
+from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsUnavailable
+from acme_manager.common.tls_probe.target import ProbeTarget
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import Program, find_program, free_port
 
@@ -36,7 +36,7 @@ async def test_probes_do_not_get_the_host_blocked(tmp_path: Path, monkeypatch: p
     async def listens() -> None:
         await (await trio.open_tcp_stream(check.host, check.port)).aclose()
 
-    monkeypatch.setattr("acme_manager.tls_probe.handshake.open_tcp_connection", connect)
+    monkeypatch.setattr("acme_manager.common.tls_probe.handshake.open_tcp_connection", connect)
     mariadb.start()
     try:
         await mariadb.ready(listens)

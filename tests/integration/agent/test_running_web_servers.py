@@ -9,7 +9,7 @@ from acme_manager.agent import new_host
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import find_tcp_listeners
-from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import Program, find_program, free_port
 from tests.support.self_signed import write_certificate
 

@@ -19,7 +19,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.config import dotenv
+from acme_manager.common.config import dotenv
 from tests.support.preloaded_script import preloaded
 from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, get, new_folder
 
@@ -28,7 +28,8 @@ CLIENT = Path(sys.executable).with_name("acme-manager-client")
 ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
 """Where nothing else has port 443."""
 IMPORTS = f"""
-from acme_manager.cli import agent, setup_host
+from acme_manager.agent.cli import main as agent
+from acme_manager.agent.cli import setup_host
 from acme_manager.agent import run, subcommands
 from acme_manager.agent.verification import listeners, service_config
 from tests.support.fork_server import NO_SERVICE_CONFIGS

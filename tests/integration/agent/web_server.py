@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
-from acme_manager.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes
-from acme_manager.util.clock import SystemClock
+from acme_manager.agent.setup.web_servers import apache, caddy, haproxy, nginx
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes
+from acme_manager.common.util.clock import SystemClock
 from tests.support.program import Program, find_program, free_port
 
 KINDS = ["nginx", "apache2", "haproxy", "caddy"]

@@ -16,8 +16,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
 from acme_manager.agent.metrics import AgentMetrics
-from acme_manager.observability.metrics import create_metrics_registry
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.observability.metrics import create_metrics_registry
+from acme_manager.common.util.clock import SystemClock
 from scripts import metrics_reference
 from tests.integration.site import eventually, open_site
 

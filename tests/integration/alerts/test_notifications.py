@@ -22,18 +22,18 @@ from markdown_it import MarkdownIt
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
-from acme_manager.notifiers import send
-from acme_manager.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
-from acme_manager.services.notifications.stored_receiver import StoredReceiver, validate_receiver
-from acme_manager.web.notifications.receiver_form import parse_receiver_form
-from acme_manager.web.rendering.forms import Form
+from acme_manager.server.notifiers import send
+from acme_manager.server.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
+from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, validate_receiver
+from acme_manager.server.web.notifications.receiver_form import parse_receiver_form
+from acme_manager.server.web.rendering.forms import Form
 from tests.support import tls
 from tests.support.faults import Reply, Request, faulty_server
 from tests.support.preloaded_script import preloaded
 from tests.support.servers.chat_services import services
 from tests.support.servers.mailbox import SECRET, mailbox
 from tests.support.tls import server_files
-from tests.unit.net.fake_proxy import fake_proxy, proxy_error_for
+from tests.unit.common.net.fake_proxy import fake_proxy, proxy_error_for
 
 CONFIG = {
     "issuer": {"test": {"ca_dir_url": "https://127.0.0.1:1/dir"}},
@@ -52,7 +52,9 @@ CONFIG = {
 @pytest.fixture(scope="module", autouse=True)
 def quick_starts_of_apprise(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Preload Apprise once. The first test runs the command, which starts the real program."""
-    loaded = "import acme_manager.notifiers.apprise_program, apprise; apprise.Apprise.instantiate('json://localhost')"
+    loaded = (
+        "import acme_manager.server.notifiers.apprise_program, apprise; apprise.Apprise.instantiate('json://localhost')"
+    )
     with (
         preloaded(tmp_path_factory.mktemp("apprise"), send._APPRISE_PROGRAM, loaded) as program,
         pytest.MonkeyPatch.context() as patched,

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from acme_manager.config.model import Flags
+from acme_manager.common.config.model import Flags
 from scripts.manual import blocks
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.nginx import nginx
 from tests.support.servers.reverse_proxies import apache, caddy_proxy, haproxy
 from tests.support.tls import server_files
-from tests.unit.api.socket_server import Server, open_server
+from tests.unit.server.api.socket_server import Server, open_server
 
 DEBIAN = {"nginx": "gzip on;\n", "apache": "AddOutputFilterByType DEFLATE text/html\n"}  # by default
 

@@ -10,13 +10,13 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.config.model import Flags
+from acme_manager.common.config.model import Flags
 from tests.integration.api.documented_proxies import open_documented_proxy, read_proxy_config_from_manual, running
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.reverse_proxies import haproxy
 from tests.support.tls import client_context, server_files
-from tests.unit.api.socket_server import SOON, Recorder, open_server, serving
-from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.server.api.socket_server import SOON, Recorder, open_server, serving
+from tests.unit.server.services.harness import ALICE, certificate_params
 
 CHALLENGE = "/.well-known/acme-challenge/"
 UPGRADE = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"

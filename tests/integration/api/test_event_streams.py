@@ -15,13 +15,13 @@ from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
+from acme_manager.server.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from tests.integration.api.documented_proxies import open_documented_proxy
 from tests.support.tls import client_context
-from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, store_certificate
-from tests.unit.api.socket_server import SOON, open_server
-from tests.unit.http_server.listener.raw_http import build_request_head
+from tests.unit.server.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, store_certificate
+from tests.unit.server.api.socket_server import SOON, open_server
+from tests.unit.server.http_server.listener.raw_http import build_request_head
 
 BUFFERING = {"gzip off;": "proxy_buffering on; proxy_ignore_headers X-Accel-Buffering;"}
 SO_ATTACH_FILTER = 26
@@ -66,8 +66,8 @@ async def test_heartbeats_and_changes_reach_the_agent_through_a_proxy(proxy, cha
 
 
 async def test_node_closes_the_stream_of_a_host_that_vanishes_without_closing_its_connection(monkeypatch):
-    monkeypatch.setattr("acme_manager.services.hosts.streams.streams.HEARTBEAT_INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr("acme_manager.services.hosts.streams.streams._BATCH_SECONDS", 0.01)
+    monkeypatch.setattr("acme_manager.server.services.hosts.streams.streams.HEARTBEAT_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("acme_manager.server.services.hosts.streams.streams._BATCH_SECONDS", 0.01)
     async with open_server(ConnectionTimeouts(acknowledgement=0.5, drain=1)) as server:
         connection = await server.connect()
         await connection.send_all(

@@ -18,13 +18,13 @@ from schemathesis import GenerationMode, checks
 from schemathesis.core.result import Ok
 from schemathesis.specs.openapi import checks as openapi_checks
 
-from acme_manager.config.model import Flags
-from acme_manager.http_server.listener.server import run_http_server
-from acme_manager.http_server.tls.contexts import ServerTlsManager
+from acme_manager.common.config.model import Flags
+from acme_manager.server.http_server.listener.server import run_http_server
+from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.dns import MemoryLookup
 from tests.support.program import WAIT_TIMEOUT_SECONDS
-from tests.unit.api.harness import ADMIN, open_api
-from tests.unit.api.socket_server import reject_challenge_lookup
+from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.api.socket_server import reject_challenge_lookup
 
 _FUZZ = settings(
     deadline=None,

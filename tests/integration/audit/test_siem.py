@@ -19,7 +19,7 @@ input(type="imuxsock" Socket="{folder}/log.sock")
 """
 LOGS = """
 import structlog
-from acme_manager.observability import logs
+from acme_manager.common.observability import logs
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.entries import audit_entry_to_json
 

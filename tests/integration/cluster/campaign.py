@@ -21,7 +21,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.consistency import audit
 from tests.consistency.history import Operation
 from tests.consistency.records import TeamClient

@@ -13,7 +13,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.http_server.requests.request import HOP_HEADER
+from acme_manager.server.http_server.requests.request import HOP_HEADER
 from tests.consistency.records import OWNER_PREFIX
 from tests.integration.cluster.api_requests import certificate_request, path_of
 from tests.integration.cluster.history import Outcome, Write

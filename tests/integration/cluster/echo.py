@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support.namespace_hosts import Network
 from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS

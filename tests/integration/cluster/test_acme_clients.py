@@ -30,7 +30,7 @@ from tests.support.faults import Forward, Hold, HungUp, Reply, Request
 from tests.support.node import AS_ADMINISTRATOR, Node
 from tests.support.preloaded_script import preloaded
 from tests.support.program import free_port
-from tests.unit.acme_server.harness import Client, csr_for
+from tests.unit.server.acme_server.harness import Client, csr_for
 
 CERTBOT = Path(sys.executable).with_name("certbot")
 Run = Callable[[], Awaitable[x509.Certificate]]

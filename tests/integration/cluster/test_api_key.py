@@ -13,7 +13,7 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.cli import server
+from acme_manager.server.cli import main as server
 from tests.integration.site import case, eventually
 from tests.support.cluster import open_cluster
 from tests.support.node import API_KEY, Node

@@ -14,7 +14,7 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.storage.keys import IDENTITY
+from acme_manager.common.storage.keys import IDENTITY
 from tests.integration.cluster.api_requests import (
     SHORT_DEADLINE,
     STAMP,

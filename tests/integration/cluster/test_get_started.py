@@ -19,7 +19,7 @@ from tests.support.admin_cli import run_cli
 from tests.support.cluster import ZONE, Cluster, open_cluster
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node, dns_environment, dotenv
 from tests.support.program import WAIT_TIMEOUT_SECONDS
-from tests.unit.web.browser import Page
+from tests.unit.server.web.browser import Page
 
 WILDCARD = f"*.{ZONE}"
 SECRET_FIELD = "RFC2136_TSIG_SECRET"

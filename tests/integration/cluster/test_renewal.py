@@ -17,8 +17,8 @@ import attrs
 import httpx
 import trio
 
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
-from acme_manager.util.concurrency import run_in_background
 from tests.integration.cluster.api_requests import certificate_request, metadata, no_order_is_left, path_of
 from tests.integration.cluster.clients import OWNER, Reader
 from tests.integration.cluster.observers import OrderBook

@@ -9,9 +9,9 @@ import pyrage
 import pytest
 import trio
 
-from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
-from acme_manager.storage.markers import FORMAT_KEY
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.storage.markers import FORMAT_KEY
+from acme_manager.common.util.concurrency import run_in_background
+from acme_manager.server.embedded_storage.stateful_set import VOTERS_KEY
 from tests.integration.site import eventually
 from tests.support.fork_server import completed
 from tests.support.mounts import MOUNTS

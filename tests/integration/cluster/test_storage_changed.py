@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from acme_manager.storage.keys import IDENTITY
+from acme_manager.common.storage.keys import IDENTITY
 from tests.integration.cluster.api_requests import certificate_request, new_token, path_of, tokens_shown_by
 from tests.integration.site import case, eventually
 from tests.support.cluster import members_told_by, open_cluster, stop_gracefully

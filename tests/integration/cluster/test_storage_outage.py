@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.util.concurrency import map_concurrently
 from tests.integration.cluster.api_requests import (
     certificate_request,
     new_token,

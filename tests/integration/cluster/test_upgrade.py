@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,7 @@ from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
 from tests.support.node import AS_ADMINISTRATOR, COMMAND
 from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
-from tests.support.source_tree import extract_commit
+from tests.support.source_tree import SourceTree, extract_commit
 
 ROOT = Path(__file__).parents[3]
 FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
@@ -31,7 +30,6 @@ FORMAT_28_RELEASE = "e8b696279ac9d29b727dc1db7529551e37d66075"
 FORMAT_29_RELEASE = "e1720b18b32ff68d0c5b4d05a3c1b41af07c7e08"
 FORMAT_30_RELEASE = "233169b88fe253083c7ecf87151ba43ae0999bf3"
 CERTIFICATE = "/api/v1/certificate"
-AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
 
 @pytest.fixture(
@@ -60,7 +58,7 @@ async def run_agent(agent, source):
     environment = agent._environment | {"PYTHONPATH": str(source)}
     with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process(
-            [*AGENT_COMMAND, "-client.once", *agent._flags],
+            [*SourceTree("agent", source).agent_command, "-client.once", *agent._flags],
             env=environment,
             cwd=agent.folder,
             capture_stdout=True,

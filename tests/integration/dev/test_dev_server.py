@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.common.ports.issuance import IssuanceStep
 from scripts.manual import pages
 from tests.integration.dev.processes import until_gone
 from tests.integration.dev.server import READY, SERVER, TIMEOUT_SECONDS, dev_server

@@ -9,7 +9,7 @@ import dns.update
 import pytest
 import trio
 
-from acme_manager.dev.zone import run_dev_nameserver
+from acme_manager.server.dev.zone import run_dev_nameserver
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 KEY = dns.tsig.Key("dev", "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0", "hmac-sha256")

@@ -16,9 +16,9 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.dev.folder import DevDataFolder, PersistedDevState, open_dev_data_folder
-from acme_manager.dev.run import RunningOpenBao, run_dev_openbao
-from acme_manager.errors import EmbeddedStorageFailed
+from acme_manager.common.errors import EmbeddedStorageFailed
+from acme_manager.server.dev.folder import DevDataFolder, PersistedDevState, open_dev_data_folder
+from acme_manager.server.dev.run import RunningOpenBao, run_dev_openbao
 from tests.integration.dev.processes import alive, children, until_gone
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
@@ -26,8 +26,8 @@ FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
 RESOLVER = ("127.0.0.1", 5300)
 STARTER = """
 import sys, trio
-from acme_manager.dev.folder import open_dev_data_folder
-from acme_manager.dev.run import run_dev_openbao
+from acme_manager.server.dev.folder import open_dev_data_folder
+from acme_manager.server.dev.run import run_dev_openbao
 async def main():
     async with open_dev_data_folder(sys.argv[1]) as folder:
         state = folder.load_state()

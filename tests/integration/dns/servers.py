@@ -15,13 +15,13 @@ import dns.rrset
 import trio
 from trio.testing import MockClock
 
-from acme_manager.config.model import DnsConfig
-from acme_manager.dns.challenge import TxtQueryResult
-from acme_manager.dns.query import DnsServer as Server
-from acme_manager.dns.responses import NO_RESPONSE_YET
-from acme_manager.dns.solver import DnsProgressObserver
+from acme_manager.common.config.model import DnsConfig
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.token import Token
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.server.dns.challenge import TxtQueryResult
+from acme_manager.server.dns.query import DnsServer as Server
+from acme_manager.server.dns.responses import NO_RESPONSE_YET
+from acme_manager.server.dns.solver import DnsProgressObserver
 from tests.support.program import Address
 from tests.support.servers.dns_server import DnsServer
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.dns.sources.shipped import ShippedPluginSource
-from acme_manager.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.common.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.server.dns.sources.shipped import ShippedPluginSource
 from tests.support.servers.dns_apis import cloudflare, exec_program, httpreq
 from tests.support.servers.dns_server import DnsServer
 

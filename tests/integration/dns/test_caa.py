@@ -8,10 +8,10 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.dns.lookup import DnsLookup
+from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.orders.caa import CaaRecord, CaaRecordSet
-from acme_manager.errors import DnsFailed
-from acme_manager.services.preflight.dns import resolve_caa_sets
+from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.services.preflight.dns import resolve_caa_sets
 from tests.integration.dns.servers import config
 from tests.support.servers.bind import bind
 from tests.support.servers.dns_server import DnsServer

@@ -8,10 +8,10 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.cli.dns_commands import check_provider, parse_provider_and_domain
-from acme_manager.config import dotenv
-from acme_manager.config.model import CommonConfig, Config, DnsZone, Flags, VaultConfig
-from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest
+from acme_manager.common.config import dotenv
+from acme_manager.common.config.model import CommonConfig, Config, DnsZone, Flags, VaultConfig
+from acme_manager.common.errors import ConfigInvalid, DnsFailed, InvalidRequest
+from acme_manager.server.cli.dns_commands import check_provider, parse_provider_and_domain
 from scripts.manual import blocks
 from tests.integration.dns.servers import config as dns_config
 from tests.integration.dns.servers import environ

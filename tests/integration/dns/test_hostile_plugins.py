@@ -11,12 +11,12 @@ import httpx
 import trio
 import yaml
 
-from acme_manager.config.model import Plugin
+from acme_manager.common.config.model import Plugin
 from tests.fakes.plugins import plugin
 from tests.integration.site import Site, eventually, open_site
 from tests.support.cluster import stop_gracefully
 from tests.support.node import AS_ADMINISTRATOR
-from tests.unit.sandbox.programs import runs
+from tests.unit.common.sandbox.programs import runs
 
 HOSTILE = {
     # Ignores SIGTERM, has children in other sessions that hold its pipes, closes its input.

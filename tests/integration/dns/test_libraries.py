@@ -11,18 +11,18 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.dns.lego_providers import load_lego_providers
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.providers import DnsProviderSource
-from acme_manager.dns.registry import DnsProviderRegistry
-from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
-from acme_manager.dns.sources.base import VERIFIED_LIBRARY_PROVIDERS
-from acme_manager.dns.sources.lego import LegoProviderSource
-from acme_manager.dns.sources.lexicon import LexiconProviderSource, LexiconProviderSpec, load_lexicon_providers
+from acme_manager.common.errors import DnsFailed
+from acme_manager.common.ports.challenges import Challenge
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import DnsFailed
-from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports.challenges import Challenge
+from acme_manager.server.dns.lego_providers import load_lego_providers
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.providers import DnsProviderSource
+from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.dns.sources.base import VERIFIED_LIBRARY_PROVIDERS
+from acme_manager.server.dns.sources.lego import LegoProviderSource
+from acme_manager.server.dns.sources.lexicon import LexiconProviderSource, LexiconProviderSpec, load_lexicon_providers
+from acme_manager.server.issuance.issuer import AcmeIssuer
 from tests.integration.dns.servers import config
 from tests.integration.dns.servers import environ as rfc2136
 from tests.integration.dns.shipped import runner, write_program

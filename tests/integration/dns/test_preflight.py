@@ -6,16 +6,16 @@ import attrs
 from dns.rdatatype import A
 from prometheus_client import CollectorRegistry
 
-from acme_manager.dns.lookup import DnsLookup
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.request_bodies import PreflightResult
-from acme_manager.services.issuers.issuers import IssuerRegistry
-from acme_manager.services.issuers.solvers import BuiltinHttpSolver
-from acme_manager.services.preflight.check import check_name_servers
-from acme_manager.services.preflight.dns import check_challenge_setup
-from acme_manager.services.preflight.request import PreflightRequest
+from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.services.issuers.issuers import IssuerRegistry
+from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver
+from acme_manager.server.services.preflight.check import check_name_servers
+from acme_manager.server.services.preflight.dns import check_challenge_setup
+from acme_manager.server.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import CALLER, config, environ
 from tests.support.servers.dns_server import DnsServer, TsigKey

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
-from acme_manager.errors import DnsFailed
+from acme_manager.common.errors import DnsFailed
+from acme_manager.server.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from tests.integration.dns.servers import environ
 from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.dns_server import DnsServer, TsigKey

@@ -14,9 +14,9 @@ import dns.tsig
 import pytest
 import trio
 
-from acme_manager.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
-from acme_manager.errors import DnsFailed
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.errors import DnsFailed
+from acme_manager.common.util.concurrency import run_in_background
+from acme_manager.server.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
 from tests.support.servers.dns_server import TsigKey
 
 NAME = "_acme-challenge.www.example.test"

@@ -8,14 +8,14 @@ from pathlib import Path
 import dns.tsig
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import DnsConfig
-from acme_manager.dev.zone import run_dev_nameserver
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import DnsProviderRegistry
-from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.common.config.model import DnsConfig
+from acme_manager.common.ports.challenges import Challenge
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.ports.challenges import Challenge
+from acme_manager.server.dev.zone import run_dev_nameserver
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.sources.lego import LegoProviderSource
 from tests.integration.dns.shipped import runner
 from tests.support.faults import Answer, faulty_server
 from tests.support.servers.dns_mocks.base import publish_txt

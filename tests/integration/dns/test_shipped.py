@@ -13,12 +13,12 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import DnsProviderRegistry
-from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.errors import DnsFailed
-from acme_manager.issuance.issuer import AcmeIssuer
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.issuance.issuer import AcmeIssuer
 from tests.fakes.order import obtain
 from tests.integration.dns.servers import TimeoutSkippingObserver, config
 from tests.integration.dns.shipped import shipped_source, write_program

@@ -20,14 +20,14 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.config.model import DnsConfig, DnsZone
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.query import DnsServer as Server
-from acme_manager.dns.query import send_dns_query
-from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.common.config.model import DnsConfig, DnsZone
+from acme_manager.common.errors import DnsFailed
+from acme_manager.common.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.query import DnsServer as Server
+from acme_manager.server.dns.query import send_dns_query
+from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
 from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ, reply, scripted
 from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.dns_server import DnsServer

@@ -9,14 +9,14 @@ import pytest
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.config.model import DnsZone
-from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.query import DnsServer
-from acme_manager.dns.solver import DnsProgressObserver, DnsSolverFactory
+from acme_manager.common.config.model import DnsZone
+from acme_manager.common.errors import DnsFailed
+from acme_manager.common.ports.challenges import Challenge
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Challenge
+from acme_manager.server.dns.challenge import TxtQueryResult, TxtRecord
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.query import DnsServer
+from acme_manager.server.dns.solver import DnsProgressObserver, DnsSolverFactory
 from tests.integration.dns.servers import TimeoutSkippingObserver, environ
 from tests.integration.dns.servers import config as dns_config
 from tests.support.servers.bind import bind

@@ -11,19 +11,19 @@ import pytest
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.config.model import AUTO, DnsCredentials
-from acme_manager.dns.metrics import DnsMetrics
-from acme_manager.dns.registry import DnsProviderRegistry
-from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
-from acme_manager.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.common.config.model import AUTO, DnsCredentials
+from acme_manager.common.errors import DnsFailed
+from acme_manager.common.ports.challenges import Challenge
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import DnsFailed
-from acme_manager.ports.challenges import Challenge
-from acme_manager.services.issuers.issuers import IssuerRegistry
-from acme_manager.services.issuers.solvers import BuiltinHttpSolver
-from acme_manager.services.preflight.dns import check_challenge_setup
-from acme_manager.services.preflight.request import PreflightRequest
+from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.server.services.issuers.issuers import IssuerRegistry
+from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver
+from acme_manager.server.services.preflight.dns import check_challenge_setup
+from acme_manager.server.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import CALLER, TimeoutSkippingObserver, config, environ
 from tests.integration.dns.shipped import shipped_source

@@ -8,8 +8,8 @@ import trio
 from dns.rdatatype import TXT
 from trio.testing import MockClock
 
-from acme_manager.dns.query import DnsServer, NoDnsResponse, send_dns_query
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
+from acme_manager.server.dns.query import DnsServer, NoDnsResponse, send_dns_query
 from tests.integration.dns.servers import reply, scripted
 from tests.support.program import LOOPBACK, free_port
 

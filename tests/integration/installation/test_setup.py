@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.cli import server
 from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.server.cli import main as server
 from tests.integration.site import RECORDS, ZONES, eventually
 from tests.support.node import Node, dns_environment, dotenv, node_in
 from tests.support.program import free_ports, new_folder

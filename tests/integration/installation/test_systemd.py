@@ -13,11 +13,11 @@ import pytest
 import yaml
 
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.cli.failure import EXIT_CONFIG_INVALID
-from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
-from acme_manager.config.model import Flags
-from acme_manager.util.systemd import SystemdNotifier
-from acme_manager.workers import process
+from acme_manager.common.cli.failure import EXIT_CONFIG_INVALID
+from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.common.config.model import Flags
+from acme_manager.common.util.systemd import SystemdNotifier
+from acme_manager.server.workers import process
 
 ROOT = Path(__file__).parents[3]
 UNIT = ROOT / "config/systemd/acme-manager.service"
@@ -32,7 +32,7 @@ if libc.prctl(65, 1, 0, 0, 0):  # PR_SET_MDWE, PR_MDWE_REFUSE_EXEC_GAIN
     sys.exit(77 if ctypes.get_errno() == errno.EINVAL else 1)
 if libc.mmap(0, 4096, 7, 0x22, -1, 0) not in (-1, None):  # all of PROT_*, MAP_PRIVATE | MAP_ANONYMOUS
     sys.exit("the confinement does not work")
-from tests.unit.api.socket_server import open_server
+from tests.unit.server.api.socket_server import open_server
 async def issue():
     async with open_server() as server, server.client() as client:
         body = {"domain": "a.example", "issuer": "test", "key_type": "rsa2048"}

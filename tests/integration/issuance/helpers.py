@@ -18,16 +18,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import CommonConfig, IssuerConfig
+from acme_manager.common.config.model import CommonConfig, IssuerConfig
+from acme_manager.common.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
+from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
+from acme_manager.common.ports.storage import Storage
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.cluster import formats
-from acme_manager.issuance.account_store import AccountStorageLocation
-from acme_manager.issuance.issuer import AcmeIssuer, open_acme_issuer
-from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
-from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
-from acme_manager.ports.storage import Storage
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.issuance.account_store import AccountStorageLocation
+from acme_manager.server.issuance.issuer import AcmeIssuer, open_acme_issuer
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -179,9 +179,9 @@ def without_csr_checks():
     """Accept and sign any CSR that can be parsed, as releases without these checks did."""
     places = (
         "domain.certificates.keys.reject_hidden_csr_names",
-        "services.orders.driver.reject_hidden_csr_names",
-        "services.preflight.validation.check_csr_for_private_ca",
-        "issuance.pki_signing.check_csr_for_private_ca",
+        "server.services.orders.driver.reject_hidden_csr_names",
+        "server.services.preflight.validation.check_csr_for_private_ca",
+        "server.issuance.pki_signing.check_csr_for_private_ca",
     )
     with pytest.MonkeyPatch.context() as patch:
         for place in places:

@@ -8,21 +8,21 @@ import attrs
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.services.private_ca.declarations import BUILTIN_CA
-from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.storage.vault import open_vault
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.storage.vault import open_vault
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.server.issuance.metrics import IssuanceMetrics
+from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.server.services.private_ca.declarations import BUILTIN_CA
+from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import OpenBao, openbao
-from tests.unit.acme_server.harness import AcmeTestServer, open_acme_test_server
-from tests.unit.api.harness import Api
-from tests.unit.services.collections.harness import Node
+from tests.unit.server.acme_server.harness import AcmeTestServer, open_acme_test_server
+from tests.unit.server.api.harness import Api
+from tests.unit.server.services.collections.harness import Node
 
 POLICY = """
 path "+/sign/*" { capabilities = ["update"] }

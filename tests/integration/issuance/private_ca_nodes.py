@@ -12,17 +12,17 @@ import httpx
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.embedded import EmbeddedConfig
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.storage.vault import VaultStorage, open_vault
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
-from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.storage.vault import VaultStorage, open_vault
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
 from tests.fakes.pki_engine import add_private_ca
 from tests.support.mutual_tls import CLIENT_ISSUER
-from tests.unit.api.harness import ADMIN, Api
-from tests.unit.api.socket_server import open_server
+from tests.unit.server.api.harness import ADMIN, Api
+from tests.unit.server.api.socket_server import open_server
 
 ISSUER_URL = f"/api/v1/issuers/{CLIENT_ISSUER}"
 

@@ -14,13 +14,13 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from structlog.testing import capture_logs
 
+from acme_manager.common.errors import AccountRefused, IssuanceFailed, IssuerUnavailable
+from acme_manager.common.ports.challenges import Challenge, ChallengeRecord
+from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import AccountRefused, IssuanceFailed, IssuerUnavailable
-from acme_manager.issuance.account_store import generate_account_key
-from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports.challenges import Challenge, ChallengeRecord
-from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.server.issuance.account_store import generate_account_key
+from acme_manager.server.issuance.issuer import AcmeIssuer
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import ACCOUNT, DnsSolver, Record, SystemClock, issue, make_request, opened
 from tests.support.servers.challtestsrv import challtestsrv
@@ -87,10 +87,10 @@ async def test_a_key_that_the_operator_brings_is_used(
     (_account(tmp_path) / "private_key.pem").write_bytes(pem)
     async with (
         pebble(tmp_path, always_valid=True) as ca,
-        challtestsrv(tmp_path) as harness,
+        challtestsrv(tmp_path) as challenge_server,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
-        await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+        await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
     assert (_account(tmp_path) / "private_key.pem").read_bytes() == pem
 
 
@@ -106,26 +106,26 @@ async def test_a_kind_of_key_that_the_ca_does_not_take_is_named(tmp_path: Path) 
 
 async def test_account_that_the_ca_lost_is_registered_again_during_issuance(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        pebble(tmp_path, dns=harness.dns) as ca,
+        challtestsrv(tmp_path) as challenge_server,
+        pebble(tmp_path, dns=challenge_server.dns) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
-        await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+        await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
         before = _url(tmp_path)
         await ca.restart()
-        await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+        await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
         assert _url(tmp_path) != before
 
         async with trio.open_nursery() as nursery:
             await ca.restart()
             for number in range(4):
-                nursery.start_soon(issue, issuer, make_request(f"n{number}.example.org"), DnsSolver(harness))
+                nursery.start_soon(issue, issuer, make_request(f"n{number}.example.org"), DnsSolver(challenge_server))
 
 
 async def test_an_order_that_the_ca_forgets_half_way_is_placed_again(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        pebble(tmp_path, dns=harness.dns) as ca,
+        challtestsrv(tmp_path) as challenge_server,
+        pebble(tmp_path, dns=challenge_server.dns) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
         record, restarted = Record(), trio.Event()
@@ -137,7 +137,7 @@ async def test_an_order_that_the_ca_forgets_half_way_is_placed_again(tmp_path: P
                     await ca.restart()
                 return await super().plan_records(challenges)
 
-        issued = await issue(issuer, make_request("www.example.org"), Forgetful(harness), record=record)
+        issued = await issue(issuer, make_request("www.example.org"), Forgetful(challenge_server), record=record)
     assert record.steps.count(IssuanceStep.ORDERED) == 2
     assert parse_leaf_certificate(issued.chain).encryption == "ECDSA-256"
 
@@ -182,7 +182,7 @@ async def test_invalid_eab_credentials_fail_with_advice(tmp_path: Path, settings
 
 async def test_a_rolled_over_key_is_used_from_then_on_by_other_nodes_too(tmp_path: Path) -> None:
     storage = MemoryStorage(SystemClock())
-    async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as harness:
+    async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as challenge_server:
         async with (
             opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer,
             opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as other,
@@ -192,15 +192,15 @@ async def test_a_rolled_over_key_is_used_from_then_on_by_other_nodes_too(tmp_pat
             url, old = _url(tmp_path), (_account(tmp_path) / "private_key.pem").read_bytes()
             await issuer.accounts.rotate_account_key()
             assert (_account(tmp_path) / "private_key.pem").read_bytes() != old
-            await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
-            await issue(other, make_request("www.example.org"), DnsSolver(harness))
+            await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
+            await issue(other, make_request("www.example.org"), DnsSolver(challenge_server))
         assert _url(tmp_path) == url
 
 
 @pytest.mark.parametrize("ca_has_new_key", [False, True], ids=["before the CA heard of it", "after the CA heard of it"])
 async def test_interrupted_key_rollover_is_recovered_on_next_use(tmp_path: Path, *, ca_has_new_key: bool) -> None:
     storage = MemoryStorage(SystemClock())
-    async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as harness:
+    async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as challenge_server:
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
             await issuer.check_account()
             url, old = (await issuer.fetch_metadata()).account, await storage.get(ACCOUNT)
@@ -212,18 +212,18 @@ async def test_interrupted_key_rollover_is_recovered_on_next_use(tmp_path: Path,
             next_key = new.value["private_key"] if ca_has_new_key else generate_account_key()
             await storage.put(ACCOUNT, {**old.value, "next_private_key": next_key}, expected=new.version)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
-            await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+            await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
             stored = (await storage.get(ACCOUNT)).value
             assert stored is not None
             assert ("next_private_key" not in stored) is ca_has_new_key
             await issuer.accounts.rotate_account_key()
-            await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+            await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
             assert (await issuer.fetch_metadata()).account == url
 
 
 async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
     storage = MemoryStorage(SystemClock())
-    async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as harness:
+    async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as challenge_server:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer:
             await issuer.check_account()
         key, account = (_account(tmp_path) / "private_key.pem").read_bytes(), (await storage.get(ACCOUNT)).value
@@ -232,13 +232,13 @@ async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
             await issuer.check_account()
             await issuer.check_account()
             with pytest.raises(IssuanceFailed, match="unregister: true"):
-                await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+                await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
         assert list(_account(tmp_path).iterdir()) == []
         assert (await storage.get(ACCOUNT)).version == 0
         (_account(tmp_path) / "private_key.pem").write_bytes(key)
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
             with pytest.raises((IssuanceFailed, IssuerUnavailable), match="deactivated"):
-                await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+                await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
         await storage.put(ACCOUNT, account, expected=0)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
             with pytest.raises(AccountRefused, match=r"To register a new account.* wait for 'account deactivated'"):
@@ -250,21 +250,21 @@ async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
             assert "account deactivated" in [entry["event"] for entry in logs]
         assert list(_account(tmp_path).iterdir()) == []
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer:
-            await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+            await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
 
 
 async def test_switching_to_a_staging_ca_preserves_the_production_account(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        pebble(tmp_path, dns=harness.dns) as real,
-        pebble(tmp_path, dns=harness.dns, validity=89 * 86400) as test,
+        challtestsrv(tmp_path) as challenge_server,
+        pebble(tmp_path, dns=challenge_server.dns) as real,
+        pebble(tmp_path, dns=challenge_server.dns, validity=89 * 86400) as test,
     ):
         storage, used = MemoryStorage(SystemClock()), []
         for ca in (real, test, real, test):
             async with opened(
                 ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, format=lambda: formats.NEWEST
             ) as issuer:
-                await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+                await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
                 used.append((await issuer.fetch_metadata()).account)
         assert used[:2] == used[2:]
         assert used[0] != used[1]
@@ -272,9 +272,9 @@ async def test_switching_to_a_staging_ca_preserves_the_production_account(tmp_pa
 
 async def test_certificate_of_previous_ca_is_revoked_there_while_reachable(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        pebble(tmp_path, dns=harness.dns) as before,
-        pebble(tmp_path, dns=harness.dns, validity=89 * 86400) as now,
+        challtestsrv(tmp_path) as challenge_server,
+        pebble(tmp_path, dns=challenge_server.dns) as before,
+        pebble(tmp_path, dns=challenge_server.dns, validity=89 * 86400) as now,
     ):
         storage = MemoryStorage(SystemClock())
 
@@ -282,9 +282,9 @@ async def test_certificate_of_previous_ca_is_revoked_there_while_reachable(tmp_p
             return opened(ca.directory, None, ca=ca.ca_pem, storage=storage, format=lambda: formats.NEWEST)
 
         async with at(before) as issuer:
-            old = [await issue(issuer, make_request("www.example.org"), DnsSolver(harness)) for _ in range(2)]
+            old = [await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server)) for _ in range(2)]
         async with at(now) as issuer:
-            new = await issue(issuer, make_request("www.example.org"), DnsSolver(harness))
+            new = await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
             assert await issuer.revoke_certificate(old[0].chain, 1)
             assert await before.status(int(parse_leaf_certificate(old[0].chain).serial, 16)) == "Revoked"
             before.program.kill()

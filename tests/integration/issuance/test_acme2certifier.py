@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.keys import (
     leaf_matches_csr_key,
     parse_leaf_certificate,
 )
-from acme_manager.issuance.documents import MIN_ARI_POLL_SECONDS
+from acme_manager.server.issuance.documents import MIN_ARI_POLL_SECONDS
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import DnsSolver, SystemClock, issue, make_foreign_leaf, make_request, opened
 from tests.support.servers.acme2certifier import acme2certifier
@@ -27,11 +27,11 @@ BINDING: dict[str, Any] = {"eab": True, "kid": "kid-1", "hmac": EAB_KEY}
 async def test_eab_account_is_shared_by_nodes_and_fetches_renewal_info(tmp_path: Path) -> None:
     storage = MemoryStorage(SystemClock())
     async with (
-        challtestsrv(tmp_path) as harness,
-        acme2certifier(tmp_path, dns=harness.dns, eab={"kid-1": EAB_KEY}, profiles=["short"], days=30) as ca,
+        challtestsrv(tmp_path) as challenge_server,
+        acme2certifier(tmp_path, dns=challenge_server.dns, eab={"kid-1": EAB_KEY}, profiles=["short"], days=30) as ca,
     ):
         async with opened(ca.directory, None, storage=storage, **BINDING) as issuer:
-            issued = await issue(issuer, make_request("a.example.test"), DnsSolver(harness))
+            issued = await issue(issuer, make_request("a.example.test"), DnsSolver(challenge_server))
             facts = await issuer.fetch_metadata()
             assert (facts.renewal_info, set(facts.profiles)) == (True, {"short"})
             info = await issuer.fetch_renewal_info(compute_ari_certificate_id(issued.chain))
@@ -44,14 +44,17 @@ async def test_eab_account_is_shared_by_nodes_and_fetches_renewal_info(tmp_path:
         async with opened(ca.directory, None, storage=storage) as other:  # found, not bound once more
             assert (await other.fetch_metadata()).account == facts.account
             request = make_request("a.example.test", replaces=issued.chain)
-            assert leaf_matches_csr_key((await issue(other, request, DnsSolver(harness))).chain, request.csr)
+            assert leaf_matches_csr_key((await issue(other, request, DnsSolver(challenge_server))).chain, request.csr)
             await other.revoke_certificate(issued.chain, 1)
 
 
 async def test_urgent_replacement_window_starts_immediately(tmp_path: Path) -> None:
-    async with challtestsrv(tmp_path) as harness, acme2certifier(tmp_path, dns=harness.dns, renew_now=True) as ca:
+    async with (
+        challtestsrv(tmp_path) as challenge_server,
+        acme2certifier(tmp_path, dns=challenge_server.dns, renew_now=True) as ca,
+    ):
         async with opened(ca.directory, None) as issuer:
-            issued = await issue(issuer, make_request("a.example.test"), DnsSolver(harness))
+            issued = await issue(issuer, make_request("a.example.test"), DnsSolver(challenge_server))
             info = await issuer.fetch_renewal_info(compute_ari_certificate_id(issued.chain))
         assert info is not None
         assert info.start < SystemClock().now() + timedelta(seconds=1)

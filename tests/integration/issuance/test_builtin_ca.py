@@ -22,21 +22,21 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.run import OK
-from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.config.embedded import EmbeddedConfig
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.errors import IssuanceFailed
+from acme_manager.common.net.tls import create_unverified_tls_context
+from acme_manager.common.storage.vault import open_vault
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.errors import IssuanceFailed
-from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.net.tls import create_unverified_tls_context
-from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
-from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.storage.vault import open_vault
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.issuance.metrics import IssuanceMetrics
+from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from scripts.manual import blocks, pages
 from tests.integration.issuance.helpers import make_request
 from tests.integration.site import case, eventually, names
@@ -51,7 +51,7 @@ from tests.support.servers.nginx import nginx
 from tests.support.servers.openbao import openbao
 from tests.support.servers.reverse_proxies import apache, haproxy
 from tests.unit.domain.private_ca.external_root import new_root, sign
-from tests.unit.services.harness import MovableClock, open_harness
+from tests.unit.server.services.harness import MovableClock, open_harness
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = [

@@ -8,16 +8,16 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.errors import CertificateRejected, PrivateCaRefused
+from acme_manager.common.ports.issuance import OrderRequest
 from acme_manager.domain.certificates.keys import (
     identifier_to_general_name,
     list_common_names,
     list_subject_alternative_names,
 )
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import CertificateRejected, PrivateCaRefused
-from acme_manager.ports.issuance import OrderRequest
-from acme_manager.services.issuers.private_ca_roles import write_roles
+from acme_manager.server.services.issuers.private_ca_roles import write_roles
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.pki_site import OPEN_ROLE, ROOT, create_engine, open_engines
 from tests.integration.site import case

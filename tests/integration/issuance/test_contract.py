@@ -32,9 +32,9 @@ CADDY_SITE_ADDRESS = "127.0.80.9"
 @pytest.fixture(autouse=True)
 def short_validation_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the retries of failed validations, which take minutes. A slow validation is still waited for."""
-    monkeypatch.setattr("acme_manager.services.orders.driver._CHALLENGE_RECHECK_SECONDS", 0.3)
+    monkeypatch.setattr("acme_manager.server.services.orders.driver._CHALLENGE_RECHECK_SECONDS", 0.3)
     for name in ("_DNS_RETRY_DELAYS_SECONDS", "_HTTP_RETRY_DELAYS_SECONDS", "_CA_RETRY_POLL_DELAYS_SECONDS"):
-        monkeypatch.setattr(f"acme_manager.issuance.steps.{name}", (0.05, 0.05))
+        monkeypatch.setattr(f"acme_manager.server.issuance.steps.{name}", (0.05, 0.05))
 
 
 async def run_cases(ca: CaUnderTest, address: str = "") -> None:
@@ -47,33 +47,33 @@ async def run_cases(ca: CaUnderTest, address: str = "") -> None:
 
 async def test_pebble(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        pebble(tmp_path, dns=harness.dns, http_port=harness.http_port) as server,
+        challtestsrv(tmp_path) as challenge_server,
+        pebble(tmp_path, dns=challenge_server.dns, http_port=challenge_server.http_port) as server,
         opened(server.directory, None, ca=server.ca_pem) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(harness)))
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(challenge_server)))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the CA connects to port 80")
 async def test_caddy(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path, http01=(CADDY_SITE_ADDRESS, 80)) as harness,
+        challtestsrv(tmp_path, http01=(CADDY_SITE_ADDRESS, 80)) as challenge_server,
         caddy(tmp_path) as server,
         opened(server.directory, None, ca=server.ca_pem) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=HttpSolver(harness)), CADDY_SITE_ADDRESS)
+        await run_cases(CaUnderTest(issuer=issuer, solver=HttpSolver(challenge_server)), CADDY_SITE_ADDRESS)
 
 
 async def test_acme2certifier(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        acme2certifier(tmp_path, dns=harness.dns) as server,
+        challtestsrv(tmp_path) as challenge_server,
+        acme2certifier(tmp_path, dns=challenge_server.dns) as server,
         opened(server.directory, None) as issuer,
     ):
         await run_cases(
             CaUnderTest(
                 issuer=issuer,
-                solver=DnsSolver(harness),
+                solver=DnsSolver(challenge_server),
                 revokes_with_certificate_key=False,
                 explains_failed_validations=False,
             )
@@ -82,8 +82,8 @@ async def test_acme2certifier(tmp_path: Path) -> None:
 
 async def test_openbao_or_vault(tmp_path: Path) -> None:
     async with (
-        challtestsrv(tmp_path) as harness,
-        openbao(tmp_path, pki_acme=True, dns_resolver=harness.dns) as server,
+        challtestsrv(tmp_path) as challenge_server,
+        openbao(tmp_path, pki_acme=True, dns_resolver=challenge_server.dns) as server,
         opened(server.directory, None) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(harness)))
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(challenge_server)))

@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.util.clock import SystemClock
 from tests.integration.site import case, eventually
 from tests.support.go_clock import set_clock
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls

@@ -14,13 +14,13 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.errors import AcmeManagerError
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.helpers import without_csr_checks
 from tests.integration.issuance.pki_site import open_pki_site
-from tests.unit.web.browser import Browser
+from tests.unit.server.web.browser import Browser
 
 ZONE = ".shop.example.com"
 FOREIGN = ("admin", "*.example.com", "api.pay.example.com", "10.0.0.1", "boss@example.com", "Jane Doe")

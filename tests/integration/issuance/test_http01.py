@@ -8,9 +8,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
+from acme_manager.common.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
 from acme_manager.domain.certificates.keys import leaf_matches_csr_key
-from acme_manager.services.issuers.solvers import build_store_solver
+from acme_manager.server.services.issuers.solvers import build_store_solver
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
 from tests.support.servers.challtestsrv import challtestsrv
 from tests.support.servers.memcached import memcached
@@ -31,7 +31,7 @@ def root() -> Iterator[Path]:
 
 
 async def test_pebble_validates_responses_from_webroot_memcached_and_s3(tmp_path: Path, root: Path) -> None:
-    async with challtestsrv(tmp_path) as harness, memcached(tmp_path) as cache, s3(tmp_path) as bucket:
+    async with challtestsrv(tmp_path) as challenge_server, memcached(tmp_path) as cache, s3(tmp_path) as bucket:
         servers = {
             "file.example.test": f"root {root};",
             "cache.example.test": f"{LOCATION} {{ set $memcached_key $uri; memcached_pass 127.0.0.1:{cache.port}; }}",
@@ -39,7 +39,7 @@ async def test_pebble_validates_responses_from_webroot_memcached_and_s3(tmp_path
         }
         async with (
             nginx(tmp_path, servers) as http_port,
-            pebble(tmp_path, dns=harness.dns, http_port=http_port) as ca,
+            pebble(tmp_path, dns=challenge_server.dns, http_port=http_port) as ca,
             opened(ca.directory, None, ca=ca.ca_pem) as issuer,
         ):
             stores: dict[str, tuple[str, HttpStoreConfig]] = {

@@ -7,24 +7,24 @@ from contextlib import contextmanager
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.common.errors import StorageUnavailable
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.versions.model import Verdict
-from acme_manager.errors import StorageUnavailable
-from acme_manager.services.certificates import identity_scan
-from acme_manager.services.certificates.identity_scan import IdentityScan
+from acme_manager.server.services.certificates import identity_scan
+from acme_manager.server.services.certificates.identity_scan import IdentityScan
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.helpers import without_csr_checks
 from tests.integration.issuance.pki_site import open_pki_site
 from tests.integration.site import case
-from tests.unit.web.browser import administrator, owner
+from tests.unit.server.web.browser import administrator, owner
 
 
 @contextmanager
 def as_earlier_release():
     with without_csr_checks(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.services.impact.version_check.check_version", lambda *_: Verdict())
+        patch.setattr("acme_manager.server.services.impact.version_check.check_version", lambda *_: Verdict())
         yield
 
 

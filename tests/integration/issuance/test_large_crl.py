@@ -17,13 +17,13 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from acme_manager.config.embedded import StorageSecret
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.keys import build_x509_name, read_private_key
 from acme_manager.domain.private_ca.builtin import select_signing_intermediate
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
 from tests.support.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR

@@ -7,7 +7,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from acme_manager.config.load import load_config
+from acme_manager.common.config.load import load_config
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from scripts.manual import Block, blocks
 from tests.integration.site import eventually

@@ -12,7 +12,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.errors import CertificateRejected, PrivateCaFault
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import (
@@ -23,16 +26,13 @@ from acme_manager.domain.certificates.keys import (
     key_to_pem,
 )
 from acme_manager.domain.orders.causes import classify_issuance_error
-from acme_manager.errors import CertificateRejected, PrivateCaFault
-from acme_manager.services.node_checks.issuers import IssuerHealthChecker
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.server.services.node_checks.issuers import IssuerHealthChecker
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine, open_pki_site
 from tests.integration.site import case, leaf, names
 from tests.integration.storage.roles import set_policy
-from tests.unit.acme_server.harness import csr_for
-from tests.unit.services.alerts.viewers import compute_viewed_alerts
-from tests.unit.web.browser import administrator
+from tests.unit.server.acme_server.harness import csr_for
+from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
+from tests.unit.server.web.browser import administrator
 
 SHOP = {"issuer": "private", "domain": "shop.example.com"}
 SHOP_ID = CertificateId("alice", "private", "shop.example.com")

@@ -18,15 +18,15 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.config.embedded import EmbeddedConfig
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.common.storage.vault import open_vault
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, read_private_key
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
 from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
-from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
-from acme_manager.storage.vault import open_vault
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
 from scripts.manual import blocks
 from tests.integration.issuance.vault_commands import SET_UP, run_vault_commands
 from tests.integration.site import case
@@ -37,7 +37,7 @@ from tests.support.program import PATH, WAIT_TIMEOUT_SECONDS, find_program, free
 from tests.support.servers.nginx import nginx
 from tests.support.servers.openbao import openbao
 from tests.support.servers.reverse_proxies import apache, haproxy
-from tests.unit.services.harness import MovableClock, open_harness
+from tests.unit.server.services.harness import MovableClock, open_harness
 
 PAGE = list(blocks("docs/reference/private-ca-options.md"))
 [OFFLINE_ROOT] = (block.text for block in PAGE if "openssl req" in block.text)

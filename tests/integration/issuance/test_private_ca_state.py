@@ -8,24 +8,24 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from acme_manager.common.errors import CertificateRejected, Conflict, IssuanceFailed, NameOnHold, Unavailable
+from acme_manager.common.storage.keys import CA_RETIRED_ROOTS, IDENTITY, PRIVATE_CA_REVOKED
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.errors import CertificateRejected, Conflict, IssuanceFailed, NameOnHold, Unavailable
-from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
-from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.node_checks.issuers import IssuerHealthChecker
-from acme_manager.services.private_ca import revalidation
-from acme_manager.services.private_ca.offline_changes import (
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
+from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.node_checks.issuers import IssuerHealthChecker
+from acme_manager.server.services.private_ca import revalidation
+from acme_manager.server.services.private_ca.offline_changes import (
     create_intermediate_csr,
     import_from_offline_root,
 )
-from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.storage.keys import CA_RETIRED_ROOTS, IDENTITY, PRIVATE_CA_REVOKED
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.integration.issuance.pki_site import OPEN_ROLE
 from tests.integration.issuance.private_ca_nodes import ShiftedClock, open_ca_node
@@ -33,8 +33,8 @@ from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.mutual_tls import CLIENT_ISSUER
 from tests.support.servers.openbao import openbao
-from tests.unit.api.harness import ADMIN
-from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
+from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 
 POLICY = """
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }

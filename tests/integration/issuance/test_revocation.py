@@ -1,4 +1,4 @@
-"""Revocation with a real CA, and real storage that drops old versions. tests/unit/acme_server has all cases."""
+"""Revocation with a real CA, and real storage that drops old versions. tests/unit/server/acme_server has all cases."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import httpx
 from cryptography import x509
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
-from acme_manager.issuance.jws import AccountKey
+from acme_manager.server.issuance.jws import AccountKey
 from tests.integration.site import Site, case, leaf, open_site
 from tests.support.program import free_port
-from tests.unit.acme_server.harness import Client, csr_for, der
+from tests.unit.server.acme_server.harness import Client, csr_for, der
 
 URL = "https://acme.example.test"
 WWW = "www.example.test"

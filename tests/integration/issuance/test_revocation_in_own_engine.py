@@ -10,11 +10,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import KeyType, build_x509_name, generate_private_key, key_to_pem
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.util.concurrency import map_concurrently
 from scripts.manual import blocks
 from tests.fakes.crl_ca import CrlCa
 from tests.integration.issuance.private_ca_nodes import ISSUER_URL, CaNode, ShiftedClock, open_ca_node
@@ -23,9 +23,9 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.support.faults import Answer, fault_proxy
 from tests.support.mutual_tls import CLIENT_ISSUER, create_private_ca
 from tests.support.servers.openbao import OpenBao, openbao
-from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.harness import ADMIN
-from tests.unit.web.browser import administrator
+from tests.unit.server.api.audit.helpers import audited, entries
+from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.web.browser import administrator
 
 SIGN_AND_REVOKE = """
 path "pki/sign/*" { capabilities = ["update"] }

@@ -21,16 +21,16 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.run import OK, AgentRunResult
 from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.storage.vault import open_vault
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
-from acme_manager.services.backup.backup import (
+from acme_manager.server.services.backup.backup import (
     BackupCreator,
     BackupHeader,
     BackupReader,
     BackupRestorer,
     get_backup_prefixes,
 )
-from acme_manager.storage.vault import open_vault
 from tests.integration.issuance.private_ca_nodes import CaNode, ShiftedClock, open_ca_node
 from tests.integration.site import eventually
 from tests.integration.storage.roles import make_role, set_policy

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.errors import IssuanceFailed, IssuerUnavailable
+from acme_manager.common.errors import IssuanceFailed, IssuerUnavailable
 from tests.integration.issuance.helpers import opened
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 

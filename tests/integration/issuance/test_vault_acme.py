@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from acme_manager.common.errors import AccountRefused, IssuerUnavailable
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import AccountRefused, IssuerUnavailable
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import SystemClock, opened
 from tests.support.servers.openbao import openbao

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.util.clock import SystemClock
 from tests.integration.cluster.acme_recipes import run_client
 from tests.integration.issuance.vault_commands import PAGE, SET_UP, run_vault_commands
 from tests.integration.site import case, eventually, leaf, names

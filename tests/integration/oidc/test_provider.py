@@ -11,12 +11,12 @@ import attrs
 import httpx
 import pytest
 
-from acme_manager.config.ui import OidcConfig
+from acme_manager.common.config.ui import OidcConfig
+from acme_manager.common.errors import IdentityProviderUnavailable, LoginFailed
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.access.session import OidcIdentity
-from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
-from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
-from acme_manager.oidc.provider import OidcClient
-from acme_manager.util.clock import SystemClock
+from acme_manager.server.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
+from acme_manager.server.oidc.provider import OidcClient
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.oidc import oidc_provider
 from tests.support.servers.openbao import OpenBao, openbao

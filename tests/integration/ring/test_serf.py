@@ -15,14 +15,14 @@ import pytest
 import trio
 
 from acme_manager.domain.text.encoding import decode_base64_or_empty
-from acme_manager.ring.config import RingConfig
-from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
-from acme_manager.ring.protocol.messages import SuspectMessage, encode_message
-from acme_manager.ring.seeds import Seed, SeedLookup
-from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.ring.transport import UdpTcpTransport
-from acme_manager.ring.types import Address
+from acme_manager.server.ring.config import RingConfig
+from acme_manager.server.ring.node import Ring, open_ring
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.server.ring.protocol.messages import SuspectMessage, encode_message
+from acme_manager.server.ring.seeds import Seed, SeedLookup
+from acme_manager.server.ring.settings import RingAddress, RingSettings
+from acme_manager.server.ring.transport import UdpTcpTransport
+from acme_manager.server.ring.types import Address
 from tests.fakes.fences import MemoryFence
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 from tests.support.servers.serf import Serf, serf

@@ -12,13 +12,13 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from acme_manager.errors import Unavailable
-from acme_manager.ring.config import RingConfig
-from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
-from acme_manager.ring.seeds import Seed, SeedLookup
-from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.ring.transport import UdpTcpTransport
+from acme_manager.common.errors import Unavailable
+from acme_manager.server.ring.config import RingConfig
+from acme_manager.server.ring.node import Ring, open_ring
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
+from acme_manager.server.ring.seeds import Seed, SeedLookup
+from acme_manager.server.ring.settings import RingAddress, RingSettings
+from acme_manager.server.ring.transport import UdpTcpTransport
 from tests.fakes.fences import MemoryFence
 from tests.support.program import EVERYWHERE, WAIT_TIMEOUT_SECONDS, free_port
 

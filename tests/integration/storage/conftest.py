@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.model import VaultConfig
 from tests.integration.storage.roles import make_role
 from tests.support.servers.openbao import OpenBao, openbao
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.embedded import StorageSecret
-from acme_manager.config.model import CommonConfig, Config, EmbeddedConfig, Flags, VaultConfig
-from acme_manager.services.runtime.storage import open_storage
-from acme_manager.storage.vault import VaultStorage
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.common.config.model import CommonConfig, Config, EmbeddedConfig, Flags, VaultConfig
+from acme_manager.common.storage.vault import VaultStorage
+from acme_manager.server.services.runtime.storage import open_storage
 from tests.integration.dev.processes import children
 
 KEY = "certificates/alice/one"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.storage.vault import VaultStorage
+from acme_manager.common.storage.vault import VaultStorage
 from tests.support.servers.openbao import OpenBao
 
 KEY = "certificates/o/le/example.com"

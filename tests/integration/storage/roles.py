@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.model import VaultConfig
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 
 SHIPPED_POLICY = Path(__file__).parents[3] / "config" / "vault-policy.hcl"

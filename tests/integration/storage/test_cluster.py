@@ -13,11 +13,11 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.errors import StaleVersion
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.storage import keys
-from acme_manager.storage.vault import VaultStorage, open_vault
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import StaleVersion
+from acme_manager.common.ports.storage import VersionedValue
+from acme_manager.common.storage import keys
+from acme_manager.common.storage.vault import VaultStorage, open_vault
 from tests.contracts.conftest import folder, held
 from tests.contracts.storage_contract import *  # noqa: F403 the contract also holds through a standby
 from tests.integration.site import eventually
@@ -127,7 +127,7 @@ async def test_frozen_active_server_allows_reads_and_fails_the_write_check(
 ) -> None:
     if not product().standbys_read:
         pytest.skip("its standbys hang, too")
-    monkeypatch.setattr("acme_manager.storage.vault._WRITE_CHECK_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("acme_manager.common.storage.vault._WRITE_CHECK_INTERVAL_SECONDS", 0.0)
     active, standby = await cluster.active(), await cluster.standby()
     [other] = [server for server in cluster.servers if server.url not in {active.url, standby.url}]
     async with open_vault(config, CollectorRegistry(), io_timeout=0.5) as storage:

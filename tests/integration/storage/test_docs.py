@@ -11,8 +11,8 @@ import attrs
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.storage.vault import open_vault
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.storage.vault import open_vault
 from scripts.manual import ROOT, blocks
 from tests.support.servers.openbao import OpenBao, product
 

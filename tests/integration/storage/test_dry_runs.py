@@ -8,11 +8,11 @@ import pyrage
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.load import load_config
-from acme_manager.storage.vault import open_vault
+from acme_manager.common.config.load import load_config
+from acme_manager.common.storage.vault import open_vault
 from tests.integration.site import case
 from tests.support.embedded_cluster import CommandFailed, open_embedded_cluster
-from tests.unit.cli.storage_commands import DESTRUCTIVE_COMMANDS
+from tests.unit.server.cli.data.storage_commands import DESTRUCTIVE_COMMANDS
 
 
 async def test_dry_runs_change_nothing(tmp_path, monkeypatch):

@@ -17,28 +17,34 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.embedded import StorageSecret
-from acme_manager.config.model import VaultConfig
-from acme_manager.errors import (
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import (
     ConfigInvalid,
     EmbeddedStorageFailed,
     EmbeddedStorageUnusable,
     IssuanceFailed,
     StorageUnavailable,
 )
-from acme_manager.services.runtime.storage import must_start_embedded_storage, run_embedded_storage
-from acme_manager.storage.embedded import certificates
-from acme_manager.storage.embedded.admin_client import BaoAdminClient
-from acme_manager.storage.embedded.certificates import NodeCertificate, issue_node_certificate
-from acme_manager.storage.embedded.decisions import PeerDataState
-from acme_manager.storage.embedded.folder import open_storage_folder
-from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import AppRole, StorageKeys, StorageNode, StorageNodeAddress, StoragePeerClient
-from acme_manager.storage.embedded.step_down import step_down
-from acme_manager.storage.embedded.supervisor import open_embedded_storage
-from acme_manager.storage.errors import VaultNoResponseError, is_transient_error
-from acme_manager.storage.transport import VaultTransport
-from acme_manager.storage.vault import VaultStorage
+from acme_manager.common.storage.errors import VaultNoResponseError, is_transient_error
+from acme_manager.common.storage.transport import VaultTransport
+from acme_manager.common.storage.vault import VaultStorage
+from acme_manager.server.embedded_storage import certificates
+from acme_manager.server.embedded_storage.admin_client import BaoAdminClient
+from acme_manager.server.embedded_storage.certificates import NodeCertificate, issue_node_certificate
+from acme_manager.server.embedded_storage.decisions import PeerDataState
+from acme_manager.server.embedded_storage.folder import open_storage_folder
+from acme_manager.server.embedded_storage.metrics import EmbeddedMetrics
+from acme_manager.server.embedded_storage.node import (
+    AppRole,
+    StorageKeys,
+    StorageNode,
+    StorageNodeAddress,
+    StoragePeerClient,
+)
+from acme_manager.server.embedded_storage.step_down import step_down
+from acme_manager.server.embedded_storage.supervisor import open_embedded_storage
+from acme_manager.server.services.runtime.storage import must_start_embedded_storage, run_embedded_storage
 from tests.integration.site import eventually
 from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage
 from tests.support.program import free_port
@@ -71,7 +77,7 @@ async def test_a_command_reports_a_server_whose_openbao_stays_down(
 ) -> None:
     config = build_config(tmp_path, StorageSecret(bytes(32)), free_port())
     assert await must_start_embedded_storage(config)
-    monkeypatch.setattr("acme_manager.storage.embedded.admin_client.RESTART_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr("acme_manager.server.embedded_storage.admin_client.RESTART_TIMEOUT_SECONDS", 0.3)
     async with open_storage_folder(tmp_path):
         with pytest.raises(EmbeddedStorageFailed, match="is down: see the server log"):
             await must_start_embedded_storage(config)

@@ -16,8 +16,8 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.embedded import StorageSecret
-from acme_manager.services.runtime.storage import run_embedded_storage
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.server.services.runtime.storage import run_embedded_storage
 from tests.integration.cluster.api_requests import until_written
 from tests.integration.site import eventually
 from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage

@@ -14,12 +14,12 @@ import pyrage
 import yaml
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.backup import write_backup
-from acme_manager.cli.restore import restore_backup
-from acme_manager.cli.storage_flags import DryRunFlags
-from acme_manager.config.load import load_config
-from acme_manager.config.model import Config
-from acme_manager.services.runtime.storage import open_storage
+from acme_manager.common.config.load import load_config
+from acme_manager.common.config.model import Config
+from acme_manager.server.cli.data.backup import write_backup
+from acme_manager.server.cli.data.restore import restore_backup
+from acme_manager.server.cli.data.storage_flags import DryRunFlags
+from acme_manager.server.services.runtime.storage import open_storage
 from tests.integration.dev.processes import list_process_tree, until_gone
 from tests.integration.site import RECORDS, ZONES
 from tests.support.node import API_KEY, node_in

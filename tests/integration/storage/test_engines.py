@@ -7,11 +7,11 @@ import httpx
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.errors import StorageUnavailable
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.storage.vault import open_vault
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import StorageUnavailable
+from acme_manager.common.ports.storage import VersionedValue
+from acme_manager.common.storage.vault import open_vault
+from acme_manager.common.util.concurrency import map_concurrently
 from tests.integration.site import case, eventually
 from tests.integration.storage.roles import SHIPPED_POLICY, make_role, set_policy
 from tests.support.servers.openbao import OpenBao, product

@@ -11,12 +11,12 @@ import trio
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import RecordTooLarge, StaleVersion, StorageUnavailable
+from acme_manager.common.ports.storage import VersionedValue
+from acme_manager.common.storage.packing import PackingStorage
+from acme_manager.common.storage.vault import VaultStorage, open_vault
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import RecordTooLarge, StaleVersion, StorageUnavailable
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.storage.packing import PackingStorage
-from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import relay_to
 from tests.support.program import WAIT_TIMEOUT_SECONDS

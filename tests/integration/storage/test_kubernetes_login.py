@@ -9,11 +9,11 @@ import attrs
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.config.schema import parse_section
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.config.schema import parse_section
+from acme_manager.common.errors import StorageLoginRefused
+from acme_manager.common.storage.vault import open_vault
 from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.errors import StorageLoginRefused
-from acme_manager.storage.vault import open_vault
 from tests.integration.storage.roles import SHIPPED_POLICY, set_policy
 from tests.support.servers.kubernetes_api import (
     NAMESPACE,

@@ -13,12 +13,12 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.storage.login import SecretIdValidity, VaultCredentialCache
-from acme_manager.storage.vault import open_vault
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import StorageDenied, StorageUnavailable
+from acme_manager.common.ports.storage import VersionedValue
+from acme_manager.common.storage.login import SecretIdValidity, VaultCredentialCache
+from acme_manager.common.storage.vault import open_vault
+from acme_manager.common.util.concurrency import map_concurrently
 from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
 from tests.integration.storage.roles import make_role
 from tests.support.program import WAIT_TIMEOUT_SECONDS

@@ -8,9 +8,9 @@ import attrs
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.storage.vault import open_vault
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import StorageDenied, StorageUnavailable
+from acme_manager.common.storage.vault import open_vault
 from tests.data.go_guide import GUIDE_POLICY
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import OpenBao

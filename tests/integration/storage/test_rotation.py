@@ -7,9 +7,9 @@ import httpx
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import CommonConfig, Config, VaultConfig
-from acme_manager.errors import ConfigInvalid, StorageUnavailable
-from acme_manager.storage.vault import VaultStorage, open_vault
+from acme_manager.common.config.model import CommonConfig, Config, VaultConfig
+from acme_manager.common.errors import ConfigInvalid, StorageUnavailable
+from acme_manager.common.storage.vault import VaultStorage, open_vault
 from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
 from tests.support.servers.openbao import OpenBao
 

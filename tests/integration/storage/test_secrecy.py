@@ -12,9 +12,9 @@ import pytest
 import structlog.testing
 from prometheus_client import CollectorRegistry, generate_latest
 
-from acme_manager.config.model import VaultConfig
-from acme_manager.errors import AcmeManagerError
-from acme_manager.storage.vault import open_vault
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.storage.vault import open_vault
 from tests.integration.storage.roles import set_policy
 from tests.integration.storage.wire import relay_to
 from tests.support.servers.openbao import OpenBao

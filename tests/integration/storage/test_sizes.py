@@ -13,7 +13,10 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.ports.issuance import PlacedOrder
+from acme_manager.common.storage.packing import PackingStorage
+from acme_manager.common.storage.vault import VaultStorage, count_json_strings, open_vault
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import parse_csr
@@ -29,17 +32,21 @@ from acme_manager.domain.limits.sizes import (
     MAX_SELECTION_BYTES,
 )
 from acme_manager.domain.request_bodies import OperationParams
-from acme_manager.ports.issuance import PlacedOrder
-from acme_manager.ring.node import open_ring
-from acme_manager.ring.settings import RingAddress, RingSettings
-from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
-from acme_manager.storage.packing import PackingStorage
-from acme_manager.storage.vault import VaultStorage, count_json_strings, open_vault
+from acme_manager.server.ring.node import open_ring
+from acme_manager.server.ring.settings import RingAddress, RingSettings
+from acme_manager.server.services.orders.records import OrderRecord, OrderRecordStore
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.support.servers.openbao import OpenBao
-from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, Harness, MovableClock, certificate_params, open_harness, token_params
+from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.harness import (
+    ALICE,
+    Harness,
+    MovableClock,
+    certificate_params,
+    open_harness,
+    token_params,
+)
 
 
 @asynccontextmanager

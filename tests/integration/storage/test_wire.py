@@ -16,10 +16,10 @@ from cryptography import x509
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import CommonConfig, Config
-from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.storage.vault import VaultStorage, open_vault
+from acme_manager.common.config.model import CommonConfig, Config
+from acme_manager.common.errors import StorageDenied, StorageUnavailable
+from acme_manager.common.ports.storage import VersionedValue
+from acme_manager.common.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import Reply, fake_vault
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -119,7 +119,7 @@ async def test_retry_after_is_honoured_but_not_without_bound(
 
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
         await storage.get(KEY)
-        monkeypatch.setattr("acme_manager.storage.vault.trio.sleep", nap)
+        monkeypatch.setattr("acme_manager.common.storage.vault.trio.sleep", nap)
         fake.replies += [
             Reply(503, {"errors": ["busy"]}, {"Retry-After": "3"}),
             Reply(503, {"errors": ["busy"]}, {"Retry-After": "86400"}),
@@ -167,7 +167,7 @@ async def test_non_vault_responses_are_diagnosed(registry: CollectorRegistry) ->
 async def test_oversized_response_is_reported_and_not_retried(
     registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.storage.transport._MAX_RESPONSE_BYTES", 2**20)
+    monkeypatch.setattr("acme_manager.common.storage.transport._MAX_RESPONSE_BYTES", 2**20)
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
         fake.replies.append(Reply(200, b" " * (2**20 + 1)))
         with pytest.raises(StorageUnavailable, match="the response is larger than 1 MiB"):

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import attrs
 import trio
 
-from acme_manager.config.model import VaultConfig
+from acme_manager.common.config.model import VaultConfig
 
 
 @attrs.frozen

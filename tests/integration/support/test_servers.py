@@ -11,7 +11,7 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError
 from tests.integration.issuance.helpers import DnsSolver, issue, make_request, opened
 from tests.support import tls
 from tests.support.program import PATH, WAIT_TIMEOUT_SECONDS, executes, free_port, still_running

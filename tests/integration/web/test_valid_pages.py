@@ -10,9 +10,9 @@ import trio
 
 from tests.support.page_checkers import NU_HTML_CHECKER
 from tests.support.program import PATH
-from tests.unit.web.browser import Browser, administrator, owner
-from tests.unit.web.marked_data import ALICE, open_planted
-from tests.unit.web.routes import address_of, fill_placeholders, get_routes, post_routes
+from tests.unit.server.web.browser import Browser, administrator, owner
+from tests.unit.server.web.marked_data import ALICE, open_planted
+from tests.unit.server.web.routes import address_of, fill_placeholders, get_routes, post_routes
 
 CHANGES_MUCH = {"logout", "certificates-retry", "certificate-delete", "certificate-revoke"}
 FAKE_ROOT_EXPIRY = "“3000-01-01T00:00:00Z”"  # valid, but the checker suspects a typing error

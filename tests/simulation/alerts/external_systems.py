@@ -13,11 +13,11 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.dns.challenge import TxtQueryResult
-from acme_manager.dns.propagation import PropagationTiming
-from acme_manager.dns.sources.builtin import BuiltInProviderSource
+from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.notifications.schedule import Notification
-from acme_manager.errors import DnsFailed
+from acme_manager.server.dns.challenge import TxtQueryResult
+from acme_manager.server.dns.propagation import PropagationTiming
+from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.ca import MemoryCa
 from tests.fakes.zones import ServedLookup
 from tests.simulation.full_stack.cluster import Cluster, get_virtual_date
@@ -99,12 +99,12 @@ class Outside:
         """Connect the nodes that start in the block to these systems."""
         source = BuiltInProviderSource({"rfc2136": self._create_dns_provider})
         replacements = {
-            "acme_manager.app.create_provider_sources": lambda *_: [source],
-            "acme_manager.app.open_acme_issuer": lambda config, *_: nullcontext(self.cas[config.name]),
-            "acme_manager.dns.propagation.DnsPropagationChecker.query_txt_values": self.name_server.query,
-            "acme_manager.dns.solver.DnsLookup": lambda _config: self.resolver,
-            "acme_manager.services.notifications.notifier.send_webhook": self._receive_notification,
-            "acme_manager.util.clock.SystemClock.now": self._read_clock,
+            "acme_manager.server.app.create_provider_sources": lambda *_: [source],
+            "acme_manager.server.app.open_acme_issuer": lambda config, *_: nullcontext(self.cas[config.name]),
+            "acme_manager.server.dns.propagation.DnsPropagationChecker.query_txt_values": self.name_server.query,
+            "acme_manager.server.dns.solver.DnsLookup": lambda _config: self.resolver,
+            "acme_manager.server.services.notifications.notifier.send_webhook": self._receive_notification,
+            "acme_manager.common.util.clock.SystemClock.now": self._read_clock,
         }
         with ExitStack() as stack:
             for target, replacement in replacements.items():

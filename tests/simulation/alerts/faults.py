@@ -10,7 +10,7 @@ from functools import partial
 import attrs
 import trio
 
-from acme_manager import errors
+from acme_manager.common import errors
 from tests.simulation.alerts.external_systems import DNS_ZONES
 from tests.simulation.alerts.installation import (
     DNS_CREDENTIALS,
@@ -21,7 +21,7 @@ from tests.simulation.alerts.installation import (
     Installation,
 )
 from tests.simulation.full_stack.cluster import ISSUER
-from tests.unit.web.browser import Element, Form
+from tests.unit.server.web.browser import Element, Form
 
 Script = AsyncGenerator[None, Element]
 """Injects a fault, and yields. Then gets the alert on the administrator's Overview page, and follows the alert."""

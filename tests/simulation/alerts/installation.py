@@ -11,14 +11,14 @@ import attrs
 import httpx
 import trio
 
+from acme_manager.common.observability.recent_warnings import recent_warnings
 from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.domain.times import format_rfc3339, parse_go_time
-from acme_manager.observability.recent_warnings import recent_warnings
 from tests.simulation.alerts.external_systems import DNS_ZONES, Outside
 from tests.simulation.alerts.logs import use_production_logging
 from tests.simulation.full_stack.cluster import API_KEY, ISSUER, Cluster, get_virtual_date
 from tests.simulation.full_stack.tokens import ADMIN, create_token
-from tests.unit.web.browser import Element, Form, Page
+from tests.unit.server.web.browser import Element, Form, Page
 
 ADMINISTRATOR = "administrator"
 TEAMS = ("shop", "blog", "wiki")

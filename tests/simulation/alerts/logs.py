@@ -9,9 +9,9 @@ from unittest import mock
 
 import structlog
 
-from acme_manager.observability.logs import configure_logging
-from acme_manager.observability.recent_warnings import recent_warnings
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.observability.logs import configure_logging
+from acme_manager.common.observability.recent_warnings import recent_warnings
+from acme_manager.common.util.clock import SystemClock
 from tests.simulation.full_stack.network import current_process
 
 

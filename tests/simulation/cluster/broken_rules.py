@@ -8,12 +8,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from acme_manager.ring.election.candidacy import Candidacy
-from acme_manager.ring.election.fence import ElectionPeer
-from acme_manager.ring.election.leadership import ElectionStateMachine
-from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
-from acme_manager.ring.election.messages import Effect, FenceWriteOutcome, LeaseRenewalReply, VoteReply, WriteFence
-from acme_manager.ring.election.term import LeaderTerm
+from acme_manager.server.ring.election.candidacy import Candidacy
+from acme_manager.server.ring.election.fence import ElectionPeer
+from acme_manager.server.ring.election.leadership import ElectionStateMachine
+from acme_manager.server.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
+from acme_manager.server.ring.election.messages import (
+    Effect,
+    FenceWriteOutcome,
+    LeaseRenewalReply,
+    VoteReply,
+    WriteFence,
+)
+from acme_manager.server.ring.election.term import LeaderTerm
 from tests.simulation.cluster.node import Node, Work
 
 _voter_init, _voter_renew = LeaseVoter.__init__, LeaseVoter.renew_lease
@@ -94,7 +100,7 @@ def _half(voters: int) -> int:
     return max(1, voters // 2)
 
 
-_ELECTION = "acme_manager.ring.election."
+_ELECTION = "acme_manager.server.ring.election."
 VOTER_CHANGES = _ELECTION + "term.LeaderTerm.propose_next_voter_list"
 _SIMULATION = "tests.simulation.cluster."
 

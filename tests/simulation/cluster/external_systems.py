@@ -7,8 +7,8 @@ from typing import Any
 
 import attrs
 
-from acme_manager.ring.election.fence import FenceRecord
-from acme_manager.ring.election.messages import FenceWriteOutcome
+from acme_manager.server.ring.election.fence import FenceRecord
+from acme_manager.server.ring.election.messages import FenceWriteOutcome
 from tests.simulation.cluster.harness import Broken, Harness
 
 FENCE = "fence"

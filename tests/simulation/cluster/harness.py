@@ -9,7 +9,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.ring.protocol.meta import UNKNOWN_ORIGIN, ClusterOrigin
+from acme_manager.server.ring.protocol.meta import UNKNOWN_ORIGIN, ClusterOrigin
 
 Handler = Callable[[str, Any], None]
 _MISDIRECTED = 0.1  # how many packets another cluster gets, too

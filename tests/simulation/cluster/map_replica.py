@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 import attrs
 
-from acme_manager.ring.shared_map.entries import SharedMapEntry
-from acme_manager.ring.shared_map.store import ReplicatedMap
-from acme_manager.ring.shared_map.sync import DeltaSyncInitiator, SyncReply, SyncRequest, answer_sync_request
+from acme_manager.server.ring.shared_map.entries import SharedMapEntry
+from acme_manager.server.ring.shared_map.store import ReplicatedMap
+from acme_manager.server.ring.shared_map.sync import DeltaSyncInitiator, SyncReply, SyncRequest, answer_sync_request
 from tests.simulation.cluster.external_systems import Storage
 from tests.simulation.cluster.harness import Broken
 

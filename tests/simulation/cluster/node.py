@@ -10,10 +10,10 @@ from typing import Any
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
-from acme_manager.ring.election.leadership import ElectionStateMachine
-from acme_manager.ring.election.leases import LeaseConfig
-from acme_manager.ring.election.messages import (
+from acme_manager.server.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.server.ring.election.leadership import ElectionStateMachine
+from acme_manager.server.ring.election.leases import LeaseConfig
+from acme_manager.server.ring.election.messages import (
     BecameLeader,
     Effect,
     FenceWriteOutcome,
@@ -26,11 +26,11 @@ from acme_manager.ring.election.messages import (
     VoteReply,
     WriteFence,
 )
-from acme_manager.ring.shared_map.entries import SharedMapEntry
-from acme_manager.ring.shared_map.sync import SyncReply as Reply
-from acme_manager.ring.shared_map.sync import SyncRequest as Request
-from acme_manager.ring.types import MemberStatus
-from acme_manager.services.orders.issuing import MAX_CONFIRMATION_AGE_SECONDS
+from acme_manager.server.ring.shared_map.entries import SharedMapEntry
+from acme_manager.server.ring.shared_map.sync import SyncReply as Reply
+from acme_manager.server.ring.shared_map.sync import SyncRequest as Request
+from acme_manager.server.ring.types import MemberStatus
+from acme_manager.server.services.orders.issuing import MAX_CONFIRMATION_AGE_SECONDS
 from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Journal, Record, Storage
 from tests.simulation.cluster.harness import Broken, Harness, Network
 from tests.simulation.cluster.map_replica import Copy

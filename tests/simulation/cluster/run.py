@@ -11,11 +11,11 @@ from unittest import mock
 
 import attrs
 
-from acme_manager.ring.election.fence import ElectionPeer, FenceRecord
-from acme_manager.ring.election.leases import majority_size
-from acme_manager.ring.protocol.meta import ClusterOrigin
-from acme_manager.ring.shared_map import store
-from acme_manager.ring.types import MemberStatus
+from acme_manager.server.ring.election.fence import ElectionPeer, FenceRecord
+from acme_manager.server.ring.election.leases import majority_size
+from acme_manager.server.ring.protocol.meta import ClusterOrigin
+from acme_manager.server.ring.shared_map import store
+from acme_manager.server.ring.types import MemberStatus
 from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Record, Storage
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.harness import Broken, Harness, Network

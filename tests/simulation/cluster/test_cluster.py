@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from acme_manager.errors import NotLeader
-from acme_manager.ring.protocol.meta import ClusterOrigin
+from acme_manager.common.errors import NotLeader
+from acme_manager.server.ring.protocol.meta import ClusterOrigin
 from tests.simulation.cluster.__main__ import main
 from tests.simulation.cluster.broken_rules import (
     FIRST_SEEDS,
@@ -132,7 +132,9 @@ def test_command_runs_seeds_and_prints_summary(capsys: pytest.CaptureFixture[str
 
 
 def test_the_command_names_a_broken_seed_and_how_to_replay_it(capsys: pytest.CaptureFixture[str]) -> None:
-    with mock.patch("acme_manager.ring.election.term.LeaderTerm.get_leadership_expiry", return_value=float("inf")):
+    with mock.patch(
+        "acme_manager.server.ring.election.term.LeaderTerm.get_leadership_expiry", return_value=float("inf")
+    ):
         assert main(["--seeds", "5", "--nodes", "5"]) == 1
     output = capsys.readouterr().out
     assert "hold a lease at the same time" in output

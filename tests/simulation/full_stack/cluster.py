@@ -30,14 +30,14 @@ import yaml
 from trio._core import _run as scheduler
 from trio.testing import MockClock
 
-from acme_manager import app
-from acme_manager.config.load import ConfigSources
-from acme_manager.config.model import Flags
-from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
-from acme_manager.services.runtime.dependencies import NodeContext
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import WakeupEvent, run_in_background
-from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
+from acme_manager.common.config.load import ConfigSources
+from acme_manager.common.config.model import Flags
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
+from acme_manager.server import app
+from acme_manager.server.http_server.listener.hypercorn_connection import ConnectionTimeouts
+from acme_manager.server.services.runtime.dependencies import NodeContext
+from acme_manager.server.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.site import build_site
@@ -317,19 +317,19 @@ def _replace_boundary(cluster: Cluster) -> Iterator[None]:
     entropy = cluster.create_rng("entropy")
     ca = _create_ca(cluster.create_rng("CA"))
     replacements = {
-        "acme_manager.app.UdpTcpTransport": SimpleNamespace(bind=network.transport),
-        "acme_manager.app.WebApplication": build_site,
-        "acme_manager.app.serve_api": partial(_serve_api, network),
-        "acme_manager.app.open_acme_issuer": lambda *_: nullcontext(ca),
-        "acme_manager.app.register_process_tasks": lambda _deps: None,  # these tasks tune the garbage collector
-        "acme_manager.app.random": SimpleNamespace(Random=lambda: random.Random(entropy.random())),
-        "acme_manager.dns.solver.DnsLookup": lambda _config: MemoryLookup({}),
-        "acme_manager.storage.transport.create_client_tls_context": lambda _file: ssl.SSLContext(
+        "acme_manager.server.app.UdpTcpTransport": SimpleNamespace(bind=network.transport),
+        "acme_manager.server.app.WebApplication": build_site,
+        "acme_manager.server.app.serve_api": partial(_serve_api, network),
+        "acme_manager.server.app.open_acme_issuer": lambda *_: nullcontext(ca),
+        "acme_manager.server.app.register_process_tasks": lambda _deps: None,  # these tasks tune the garbage collector
+        "acme_manager.server.app.random": SimpleNamespace(Random=lambda: random.Random(entropy.random())),
+        "acme_manager.server.dns.solver.DnsLookup": lambda _config: MemoryLookup({}),
+        "acme_manager.common.storage.transport.create_client_tls_context": lambda _file: ssl.SSLContext(
             ssl.PROTOCOL_TLS_CLIENT
         ),
-        "acme_manager.storage.transport.ProxyAwareHttpTransport": partial(HttpTransport, network),
-        "acme_manager.util.clock.SystemClock.now": lambda _clock: get_virtual_date(),
-        "acme_manager.util.concurrency._TIME_SLICE_SECONDS": math.inf,
+        "acme_manager.common.storage.transport.ProxyAwareHttpTransport": partial(HttpTransport, network),
+        "acme_manager.common.util.clock.SystemClock.now": lambda _clock: get_virtual_date(),
+        "acme_manager.common.util.concurrency._TIME_SLICE_SECONDS": math.inf,
         "httpx.AsyncHTTPTransport": partial(HttpTransport, network),
         "os.fsync": lambda _descriptor: None,
         "os.urandom": entropy.randbytes,

@@ -15,7 +15,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.ring.types import Address
+from acme_manager.server.ring.types import Address
 from tests.fakes.network import MemoryNetwork, NetworkConditions
 
 GOSSIP_PORT = 7946

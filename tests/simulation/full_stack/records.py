@@ -18,7 +18,7 @@ import httpx
 import trio
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
-from acme_manager.issuance.jws import AccountKey, build_external_account_binding
+from acme_manager.server.issuance.jws import AccountKey, build_external_account_binding
 from tests.consistency.checker import MAX_READ_STALENESS_SECONDS
 from tests.simulation.full_stack.cluster import ACME_SERVER_URL, API_KEY, ISSUER, Cluster, Node, run_concurrently
 from tests.simulation.full_stack.network import ALL_PORTS, API_PORT, GOSSIP_PORT

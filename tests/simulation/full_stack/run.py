@@ -9,7 +9,7 @@ from functools import partial
 import attrs
 import trio
 
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.consistency.audit import check_requests, export_audit_log
 from tests.consistency.checker import MAX_READ_STALENESS_SECONDS, Violation
 from tests.consistency.history import History

@@ -14,7 +14,7 @@ import trio
 from acme_manager.agent.daemon import AgentService, watch_server_for_changes
 from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.event_stream import EventStreamFollower
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.simulation.full_stack.cluster import ISSUER, run_scenario
 from tests.simulation.full_stack.network import (
     ALL_PORTS,

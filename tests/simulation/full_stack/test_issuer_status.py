@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.errors import AcmeDirectoryUnavailable
+from acme_manager.common.errors import AcmeDirectoryUnavailable
 from tests.simulation.full_stack.cluster import ISSUER, run_scenario
 from tests.simulation.full_stack.tokens import ADMIN, create_token
 

@@ -8,9 +8,9 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.config.ui import OidcConfig
+from acme_manager.common.config.ui import OidcConfig
 from acme_manager.domain.access.session import LoginPermissions
-from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS
+from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS
 from tests.simulation.full_stack.cluster import ISSUER, run_concurrently, run_scenario
 from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT
 from tests.simulation.full_stack.records import CERTIFICATE_PATH, create_certificate
@@ -70,7 +70,9 @@ def test_certificate_is_not_reported_as_missing_while_a_new_leader_loads_certifi
         headers = await create_token(leader, "web")
         await trio.sleep(REPLICATION_SECONDS)
         survivors = cluster.list_other_nodes(leader)
-        monkeypatch.setattr("acme_manager.services.leader.reconciler.StorageReconciler._load_state", load_forever)
+        monkeypatch.setattr(
+            "acme_manager.server.services.leader.reconciler.StorageReconciler._load_state", load_forever
+        )
         with cluster.block(leader, [GOSSIP_PORT]):
             (await request_certificate(leader, headers, "host.example.com")).raise_for_status()
             cluster.crash(leader)

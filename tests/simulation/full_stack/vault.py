@@ -16,10 +16,10 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.errors import StaleVersion
-from acme_manager.ports.clock import Clock
-from acme_manager.ports.storage import SecretVersionInfo
-from acme_manager.util.concurrency import temporarily_append
+from acme_manager.common.errors import StaleVersion
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.ports.storage import SecretVersionInfo
+from acme_manager.common.util.concurrency import temporarily_append
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.full_stack.network import Exchange
 

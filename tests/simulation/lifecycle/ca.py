@@ -13,13 +13,13 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
+from acme_manager.common.errors import AcmeProblemDocument, DomainValidationFailed, IssuerRateLimited, IssuerUnavailable
+from acme_manager.common.ports.challenges import Challenge
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, hash_pem_text, split_chain
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
-from acme_manager.errors import AcmeProblemDocument, DomainValidationFailed, IssuerRateLimited, IssuerUnavailable
-from acme_manager.ports.challenges import Challenge
-from acme_manager.ports.clock import Clock
-from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
 from tests.fakes.ca import MemoryCa
 from tests.fakes.limits import LetsEncrypt
 from tests.simulation.lifecycle.fleet import DAY, HOUR, LIFETIMES

@@ -8,7 +8,7 @@ from random import Random
 import attrs
 
 from acme_manager.domain.certificates.certificate import CertificateParams
-from tests.unit.services.harness import NOW
+from tests.unit.server.services.harness import NOW
 
 DAY = timedelta(days=1)
 HOUR = timedelta(hours=1)

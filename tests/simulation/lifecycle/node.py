@@ -8,18 +8,18 @@ from contextlib import asynccontextmanager
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.model import CommonConfig
-from acme_manager.ports.clock import Clock
-from acme_manager.services.renewal.ari import AriPoller
-from acme_manager.services.renewal.plans import RenewalPlanner
-from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
-from acme_manager.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
-from acme_manager.workers.leader import LeaderTermRunner
+from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.ports.clock import Clock
+from acme_manager.server.services.renewal.ari import AriPoller
+from acme_manager.server.services.renewal.plans import RenewalPlanner
+from acme_manager.server.services.renewal.renewals import RenewalMetrics, RenewalScheduler
+from acme_manager.server.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
+from acme_manager.server.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, PLAIN
-from tests.unit.services.harness import Harness, open_harness, with_limits, worker_metrics, worker_runs
+from tests.unit.server.services.harness import Harness, open_harness, with_limits, worker_metrics, worker_runs
 
 # Seconds. By default (-check-renewal-interval), both are half an hour, which would be most of the cost: rounds in which
 # nothing is due. What is due rings a bell.

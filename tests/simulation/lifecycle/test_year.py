@@ -128,7 +128,7 @@ async def _nothing(*_: object) -> list[object]:
 
 BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     "limits are not obeyed": (
-        "services.limits.ca_budgets.CaRateLimitBudgets._compute_delay",
+        "server.services.limits.ca_budgets.CaRateLimitBudgets._compute_delay",
         lambda *_, **_options: (0.0, ""),
         {"crowd": 75, "length": 10 * DAY},
         "refused by a CA: too many",
@@ -146,7 +146,7 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "renewals by ari are not even",
     ),
     "people are told to sleep whatever fails": (
-        "services.catalogue.health_index.list_certificate_reasons",
+        "server.services.catalogue.health_index.list_certificate_reasons",
         lambda *_: [],
         {"certificates": 51, "share_of_short_lived": 1, "length": 30 * DAY},
         "no error was forecast",
@@ -158,7 +158,7 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "expired",
     ),
     "a new leader does not read the journal": (
-        "services.orders.open_orders.OpenOrders.load",
+        "server.services.orders.open_orders.OpenOrders.load",
         _nothing,
         {},
         "issued for nobody|orders have come to nothing",  # depending on where a leader dies

@@ -19,13 +19,19 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from trio._core import _run as scheduler
 
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    CertificateExists,
+    IssuerRateLimited,
+    StillStarting,
+    Unavailable,
+)
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import AcmeManagerError, CertificateExists, IssuerRateLimited, StillStarting, Unavailable
-from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
-from acme_manager.services.alerts.forecasts import build_forecast
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
+from acme_manager.server.services.alerts.forecasts import build_forecast
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -33,8 +39,8 @@ from tests.simulation.lifecycle.ca import Period, SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, DAY, HOUR, PLAIN, Member, make_fleet
 from tests.simulation.lifecycle.history import CertificateHistory, Life
 from tests.simulation.lifecycle.node import Node, open_node
-from tests.unit.services.harness import ALICE, Harness
-from tests.unit.services.renewal.harness import MovingClock
+from tests.unit.server.services.harness import ALICE, Harness
+from tests.unit.server.services.renewal.harness import MovingClock
 
 _WEEK = 7 * DAY
 _KEYS = 64
@@ -95,11 +101,17 @@ def simulate(plan: Plan) -> Outcome:
     # Trio starts tasks in a random order of its own; hypothesis pins it down by the same two names.
     pinned = mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True)
     # Otherwise scheduling would depend on the speed of this machine.
-    fast = mock.patch("acme_manager.util.concurrency._TIME_SLICE_SECONDS", math.inf)
+    fast = mock.patch("acme_manager.common.util.concurrency._TIME_SLICE_SECONDS", math.inf)
     # A low threshold causes many index snapshots.
-    few = mock.patch("acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 5)
+    few = mock.patch("acme_manager.server.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 5)
     here = mock.patch.object(trio.to_thread, "run_sync", _run_here)
-    with pinned, fast, few, here, mock.patch("acme_manager.services.orders.key_reuse.generate_private_key", make_key):
+    with (
+        pinned,
+        fast,
+        few,
+        here,
+        mock.patch("acme_manager.server.services.orders.key_reuse.generate_private_key", make_key),
+    ):
         scheduler._r.seed(plan.seed)
         outcome = trio.run(_Year(plan, rng).run, clock=virtual_clock())
     outcome.cpu = time.process_time() - began

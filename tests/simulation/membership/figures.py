@@ -6,9 +6,9 @@ import math
 
 import attrs
 
-from acme_manager.ring.config import RingConfig
-from acme_manager.ring.members.state import BroadcastQueue
-from acme_manager.ring.types import Member, MemberStatus
+from acme_manager.server.ring.config import RingConfig
+from acme_manager.server.ring.members.state import BroadcastQueue
+from acme_manager.server.ring.types import Member, MemberStatus
 from tests.simulation.membership.ring import Ring, address, name
 from tests.simulation.network import Network, Weather
 

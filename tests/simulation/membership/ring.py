@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 
-from acme_manager.ring.config import RingConfig
-from acme_manager.ring.members.membership import IncompatibleProtocol, SwimMembership
-from acme_manager.ring.protocol.messages import PushPullNodeState, parse_packet_untrusted
-from acme_manager.ring.types import (
+from acme_manager.server.ring.config import RingConfig
+from acme_manager.server.ring.members.membership import IncompatibleProtocol, SwimMembership
+from acme_manager.server.ring.protocol.messages import PushPullNodeState, parse_packet_untrusted
+from acme_manager.server.ring.types import (
     Address,
     Effect,
     MemberClaimRejected,

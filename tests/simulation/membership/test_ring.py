@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.ring.config import RingConfig
-from acme_manager.ring.types import MemberStatus
+from acme_manager.server.ring.config import RingConfig
+from acme_manager.server.ring.types import MemberStatus
 from tests.simulation.membership.figures import measure, settled
 from tests.simulation.membership.ring import Node, Ring, address, name
 from tests.simulation.network import Network, Weather

@@ -16,8 +16,8 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.notifiers.send import compute_webhook_signature
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
+from acme_manager.server.notifiers.send import compute_webhook_signature
 from tests.support.faults import HungUp, Reply, Request, faulty_server
 from tests.support.program import LOOPBACK
 from tests.support.tls import server_context

@@ -1,8 +1,8 @@
 """Runs OpenBao with AppRole and the shipped policy, and optionally its PKI engine as an ACME CA.
 
 To test with another `bao`, or with HashiCorp's `vault`, set ACME_MANAGER_TEST_VAULT to its path. A server may be reused
-from earlier tests (tests/support/server_pool.py), and is emptied first. It uses a Shamir seal with one share, because a sealed
-server with auto-unseal can't be unsealed without a restart.
+from earlier tests (tests/support/server_pool.py), and is emptied first. It uses a Shamir seal with one share, because a
+sealed server with auto-unseal can't be unsealed without a restart.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 import attrs
 import httpx
 
-from acme_manager.storage.embedded.program import find_openbao_binary
+from acme_manager.server.embedded_storage.program import find_openbao_binary
 from tests.support.network_location import trusting
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Address, Program, free_port, new_folder
 from tests.support.server_pool import lent

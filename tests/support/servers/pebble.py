@@ -1,8 +1,8 @@
 """Runs Pebble, the main CA of the tests. Debian's 2.4 has neither renewal information (RFC 9773) nor profiles.
 
 A restart discards all data and creates a new root. Many concurrent orders with fast polling can deadlock Pebble: use at
-most 8 orders and a poll interval of 100 ms. A server may be reused from earlier tests (tests/support/server_pool.py), and then
-still has their accounts.
+most 8 orders and a poll interval of 100 ms. A server may be reused from earlier tests (tests/support/server_pool.py),
+and then still has their accounts.
 """
 
 from __future__ import annotations

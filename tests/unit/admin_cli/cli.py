@@ -14,10 +14,10 @@ from structlog.testing import capture_logs
 from acme_manager.admin_cli.command import GlobalOption
 from acme_manager.admin_cli.main import root
 from tests.support.admin_cli import CliResult, run_cli
-from tests.unit.access.harness import Scene, open_scene
-from tests.unit.access.principals import Principal
-from tests.unit.api.harness import Api
-from tests.unit.api.socket_server import serving
+from tests.unit.server.access.harness import Scene, open_scene
+from tests.unit.server.access.principals import Principal
+from tests.unit.server.api.harness import Api
+from tests.unit.server.api.socket_server import serving
 
 ADMIN = Principal.ADMINISTRATOR
 SHOP = Principal.PLAIN_TOKEN

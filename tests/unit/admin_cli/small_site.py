@@ -8,8 +8,8 @@ import attrs
 import pytest
 
 from tests.support.admin_cli import run_cli
-from tests.unit.api.harness import Api
-from tests.unit.web.browser import administrator
+from tests.unit.server.api.harness import Api
+from tests.unit.server.web.browser import administrator
 
 DOMAIN = "www.example.org"
 EDIT_PAGE = f"certificate-update?owner=default&issuer=test&domain={DOMAIN}"

@@ -10,9 +10,9 @@ import pytest
 
 from acme_manager.admin_cli.advice import COMMANDS_BY_PAGE, adapt_advice_to_terminal
 from acme_manager.admin_cli.errors import ApiError
+from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
-from acme_manager.errors import DnsFailed
-from tests.unit.api.harness import open_api
+from tests.unit.server.api.harness import open_api
 
 
 @pytest.mark.parametrize(

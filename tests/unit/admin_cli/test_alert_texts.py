@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
-from acme_manager.errors import IssuerUnavailable
 from tests.support.admin_cli import run_cli
-from tests.unit.api.cluster.forecasts import issued
-from tests.unit.api.harness import ADMIN, open_api
-from tests.unit.api.socket_server import serving
-from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.server.api.cluster.forecasts import issued
+from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.harness import ALICE, certificate_params
 
 
 async def test_csr_command_names_the_certificate_and_reasons_are_sentences() -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.unit.access.harness import DOMAIN, given_running_order
 from tests.unit.admin_cli.cli import open_cli
+from tests.unit.server.access.harness import DOMAIN, given_running_order
 
 
 async def test_running_order_is_cancelled_once(tmp_path, monkeypatch):

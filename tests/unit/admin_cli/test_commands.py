@@ -13,16 +13,16 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from acme_manager.admin_cli import client
 from acme_manager.admin_cli.client import ApiClient
+from acme_manager.common.errors import IssuanceFailed, StorageUnavailable
 from acme_manager.domain.certificates.names import derive_certificate_name
-from acme_manager.errors import IssuanceFailed, StorageUnavailable
 from tests.integration.site import case
-from tests.unit.access import harness as scenes
-from tests.unit.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN
-from tests.unit.access.principals import Principal
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder
-from tests.unit.api.audit.helpers import audited
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.web.access.helpers import configure_common
+from tests.unit.server.access import harness as scenes
+from tests.unit.server.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN
+from tests.unit.server.access.principals import Principal
+from tests.unit.server.api.audit.helpers import audited
+from tests.unit.server.web.access.helpers import configure_common
 
 __all__ = ["work_in_empty_folder"]  # fixtures
 
@@ -349,7 +349,7 @@ async def test_commands_say_what_becomes_of_a_deleted_certificate_and_of_a_misty
 
 
 async def test_search_says_what_it_found_and_what_it_could_not_search(monkeypatch):
-    monkeypatch.setattr("acme_manager.services.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
+    monkeypatch.setattr("acme_manager.server.services.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
     async with open_cli() as cli:
         (current,) = [
             result for result in (await cli.json(f"search {DOMAIN}"))["results"] if result["kind"] == "current"

@@ -24,13 +24,13 @@ from acme_manager.admin_cli import client
 from acme_manager.admin_cli.connection import compute_public_key_pin
 from acme_manager.admin_cli.contexts import locate_config_folder, parse_server_urls
 from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.config.model import Flags
+from acme_manager.common.config.model import Flags
 from acme_manager.domain.certificates import keys
 from tests.integration.site import case
 from tests.support.admin_cli import run_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.tls import server_files
-from tests.unit.api.socket_server import open_server
+from tests.unit.server.api.socket_server import open_server
 
 OTHER_PIN = "sha256//" + "A" * 43 + "="
 

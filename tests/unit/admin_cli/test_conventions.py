@@ -24,9 +24,9 @@ from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.times import parse_prometheus_duration
 from tests.support.admin_cli import run_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS
-from tests.unit.access import harness as scenes
-from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.admin_cli.cli import SHOP, list_commands, open_cli, work_in_empty_folder  # noqa: F401
+from tests.unit.server.access import harness as scenes
+from tests.unit.server.access.harness import DOMAIN, HOST
 
 
 @pytest.fixture(autouse=True)

@@ -11,16 +11,16 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
+from acme_manager.common.portable.suggestions import suggest_name
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.suggestions import suggest_name
 from tests.support.admin_cli import run_cli
-from tests.unit.access import harness as scenes
-from tests.unit.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
-from tests.unit.access.private_cas import ROOT
 from tests.unit.admin_cli.cli import Cli, list_commands, list_options
-from tests.unit.api.socket_server import serving
-from tests.unit.services.harness import certificate_params
+from tests.unit.server.access import harness as scenes
+from tests.unit.server.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
+from tests.unit.server.access.private_cas import ROOT
+from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.harness import certificate_params
 
 # Independent of the commands' own options: what the name says about a command.
 DESTRUCTIVE_NAME = re.compile(

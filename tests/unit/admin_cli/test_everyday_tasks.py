@@ -11,16 +11,16 @@ import pytest
 from acme_manager.admin_cli.commands.local.context import describe_identity
 from tests.support.admin_cli import run_cli
 from tests.support.servers.mailbox import SECRET
-from tests.unit.access import harness as scenes
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.api.socket_server import open_server
+from tests.unit.server.access import harness as scenes
+from tests.unit.server.api.socket_server import open_server
 
 REQUEST = "certificate request default/nas.example.com b.example.com --issuer test"
 
 
 @pytest.mark.parametrize("is_manual", [True, False])
 async def test_removed_name_is_an_outage_only_for_scripts(monkeypatch, is_manual):
-    for module in ("client", "commands.certificate_download"):
+    for module in ("client", "commands.certificates.download"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: is_manual, raising=False)
     async with open_cli() as cli:
         await cli.run(REQUEST)
@@ -39,7 +39,9 @@ async def test_install_command_comes_with_its_limits(monkeypatch):
         result = await cli.run(f"host add {scenes.DOMAIN}")
         assert "already have the agent" in result.stderr
         assert "only on the server itself" not in result.stderr
-        monkeypatch.setattr("acme_manager.http_server.endpoint.get_public_server_url", lambda: "https://localhost:8989")
+        monkeypatch.setattr(
+            "acme_manager.server.http_server.endpoint.get_public_server_url", lambda: "https://localhost:8989"
+        )
         assert "only on the server itself" in await cli.text(f"host add {scenes.DOMAIN}")
 
 

@@ -3,9 +3,9 @@
 from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
-from tests.unit.access.principals import Principal
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.server.access.principals import Principal
+from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 
 
 async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):

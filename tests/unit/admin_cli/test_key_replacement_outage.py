@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from acme_manager.admin_cli.commands.certificates import revocation as certificate_revocation
 from acme_manager.domain.certificates.certificate import CertificateId
 from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
-from tests.unit.web.browser import administrator
-from tests.unit.web.hosts.enrollment import enroll_machine
+from tests.unit.server.web.browser import administrator
+from tests.unit.server.web.hosts.enrollment import enroll_machine
 
 DOMAIN = "mx.shop.example"
 REPLACE_KEY = f"certificate replace-key {DOMAIN}"

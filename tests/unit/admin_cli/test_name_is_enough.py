@@ -10,22 +10,22 @@ import attrs
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import DnsCredentials
+from acme_manager.common.config.model import DnsCredentials
+from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.request_bodies import PreflightResult
-from acme_manager.errors import DnsFailed
-from acme_manager.http01 import reachability
-from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
+from acme_manager.server.http01 import reachability
+from acme_manager.server.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
-from tests.unit.api.audit.helpers import audited
-from tests.unit.api.harness import open_api
-from tests.unit.api.socket_server import serving
-from tests.unit.services.harness import certificate_params
-from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
-from tests.unit.web.browser import administrator
+from tests.unit.server.api.audit.helpers import audited
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.harness import certificate_params
+from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.server.web.browser import administrator
 
 
 @asynccontextmanager
@@ -52,8 +52,8 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
     async def check_provider(*_):
         return [PreflightResult(check="dns-01", ok=dns_works, detail="the provider's answer")]
 
-    monkeypatch.setattr("tests.unit.services.harness.fake_http01_probe", probe)
-    monkeypatch.setattr("acme_manager.services.preflight.dns.check_dns01_prerequisites", check_provider)
+    monkeypatch.setattr("tests.unit.server.services.harness.fake_http01_probe", probe)
+    monkeypatch.setattr("acme_manager.server.services.preflight.dns.check_dns01_prerequisites", check_provider)
     async with open_site() as site:
         credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org",))}
         site.configure(dns_credentials=credentials)
@@ -69,7 +69,7 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
 
 async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
     get_provider = mock.AsyncMock(return_value=object())
-    monkeypatch.setattr("acme_manager.dns.solver.Dns01Solver.get_provider_for_binding", get_provider)
+    monkeypatch.setattr("acme_manager.server.dns.solver.Dns01Solver.get_provider_for_binding", get_provider)
     monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: True)
     async with open_site() as site:
         credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org",))}

@@ -12,10 +12,10 @@ from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.errors import CliError
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.support.admin_cli import run_cli
-from tests.unit.access import harness as scenes
-from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.admin_cli.cli import SHOP, list_commands, list_options, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.api.socket_server import open_server
+from tests.unit.server.access import harness as scenes
+from tests.unit.server.access.harness import DOMAIN, HOST
+from tests.unit.server.api.socket_server import open_server
 
 UNWANTED_WORDS = re.compile(r"owner|\bteam\b|leader|default/|'default'", re.IGNORECASE)
 NAME_BY_PLACEHOLDER = {"CERTIFICATE": DOMAIN, "HOST": HOST, "ENDPOINT": f"{DOMAIN}:8443", "TOKEN": "ci"}

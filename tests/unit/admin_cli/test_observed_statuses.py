@@ -9,8 +9,8 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     ServedCertificateProbe,
 )
-from tests.unit.access import harness as scenes
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
+from tests.unit.server.access import harness as scenes
 
 SERVED = ServedCertificateProbe(ok=True)
 

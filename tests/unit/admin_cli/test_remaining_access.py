@@ -6,13 +6,13 @@ import re
 
 import pytest
 
-from acme_manager.config.model import ApiKey
+from acme_manager.common.config.model import ApiKey
 from acme_manager.domain.access.token import hash_secret
 from tests.support.admin_cli import run_cli
-from tests.unit.access.harness import DOMAIN, HOST
 from tests.unit.admin_cli.cli import Cli, build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.web.access.helpers import configure_common, copyable_texts
-from tests.unit.web.browser import Browser, administrator
+from tests.unit.server.access.harness import DOMAIN, HOST
+from tests.unit.server.web.access.helpers import configure_common, copyable_texts
+from tests.unit.server.web.browser import Browser, administrator
 
 
 def find_advised_command(output: str) -> str:

@@ -5,9 +5,9 @@ import pytest
 from werkzeug.exceptions import MethodNotAllowed
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.access.harness import DOMAIN
 from tests.unit.admin_cli.cli import SHOP, Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.services.orders.faulty_ca import STAGING_URL, reconfigure
+from tests.unit.server.access.harness import DOMAIN
+from tests.unit.server.services.orders.faulty_ca import STAGING_URL, reconfigure
 
 RENEW = f"certificate renew {DOMAIN}"
 LOST_NAME = "api.shop.example"
@@ -66,7 +66,7 @@ async def test_advised_command_keeps_the_name():
 
 
 async def test_person_is_asked_on_a_terminal(monkeypatch):
-    for module in ("output", "commands.certificate_order"):
+    for module in ("output", "commands.certificates.order"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
     answers = [False, True]
     monkeypatch.setattr(click, "confirm", lambda *_, **__: answers.pop(0))

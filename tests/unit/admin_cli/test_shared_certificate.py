@@ -7,8 +7,8 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.cli import ADMIN, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 
 REQUEST = "certificate request --owner web --issuer test"
 

@@ -7,10 +7,10 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, read_private_key
 from acme_manager.domain.request_bodies import OperationParams
-from acme_manager.services.certificate_store.archive import compute_deletion_id
+from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
-from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.harness import ALICE, certificate_params
+from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.harness import ALICE, certificate_params
 
 REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test --reuse-key"
 MX = CertificateId("shop", name="mx")

@@ -8,8 +8,8 @@ import attrs
 import click
 
 from tests.fakes.offline_ca import CA_BUNDLE
-from tests.unit.access.harness import given_stored_dns_credentials
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
+from tests.unit.server.access.harness import given_stored_dns_credentials
 
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
 SECRET_FIELD = "RFC2136_TSIG_SECRET"

@@ -7,20 +7,20 @@ import attrs
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import DnsCredentials
+from acme_manager.common.config.model import DnsCredentials
+from acme_manager.common.errors import InvalidRequest, NameNotAllowed
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import PreflightResult
-from acme_manager.errors import InvalidRequest, NameNotAllowed
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
-from tests.unit.api.harness import open_api
-from tests.unit.api.socket_server import serving
-from tests.unit.services.harness import ALICE, certificate_params, open_harness
-from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
-from tests.unit.services.orders.fallback_ca import second_ca
-from tests.unit.web.browser import administrator
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
+from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.server.services.orders.fallback_ca import second_ca
+from tests.unit.server.web.browser import administrator
 
 NEW_DOMAIN = "shop.example.org"
 ROOT_WARNING = "may use another root"
@@ -144,7 +144,7 @@ def close_port_80_and_add_credentials(site, monkeypatch):
     probe = mock.AsyncMock(return_value=(None, "connection refused"))
     object.__setattr__(site.api.services.preflight, "probe_http01", probe)
     check = mock.AsyncMock(return_value=[PreflightResult(check="dns-01", ok=True, detail="works")])
-    monkeypatch.setattr("acme_manager.services.preflight.dns.check_dns01_prerequisites", check)
+    monkeypatch.setattr("acme_manager.server.services.preflight.dns.check_dns01_prerequisites", check)
     credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org", "example.com"))}
     site.configure(dns_credentials=credentials)
     monkeypatch.setattr(site.api.services.preflight.dns, "_credentials", credentials)

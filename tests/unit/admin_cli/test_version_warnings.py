@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from acme_manager.domain.certificates.certificate import CertificateId
-from tests.unit.access.harness import DOMAIN
 from tests.unit.admin_cli.cli import Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.services.orders.faulty_ca import FaultyCa, reconfigure
+from tests.unit.server.access.harness import DOMAIN
+from tests.unit.server.services.orders.faulty_ca import FaultyCa, reconfigure
 
 REQUEST = f"certificate request a.{DOMAIN} b.{DOMAIN} --owner shop --name new --issuer test"
 WARNINGS = {"no chain": "chain is incomplete", "missing name": f"does not cover b.{DOMAIN}", "expired": "expired"}

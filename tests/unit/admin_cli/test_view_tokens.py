@@ -6,17 +6,17 @@ import click
 import pytest
 import trio
 
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import Conflict
-from tests.unit.access.caller import Caller
-from tests.unit.access.harness import DOMAIN, HOST
-from tests.unit.access.principals import Principal
 from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.harness import open_harness, token_params
-from tests.unit.web.access.helpers import copyable_texts
-from tests.unit.web.browser import administrator
+from tests.unit.server.access.caller import Caller
+from tests.unit.server.access.harness import DOMAIN, HOST
+from tests.unit.server.access.principals import Principal
+from tests.unit.server.services.harness import open_harness, token_params
+from tests.unit.server.web.access.helpers import copyable_texts
+from tests.unit.server.web.browser import administrator
 
 VIEW = Principal.VIEW_TOKEN
 

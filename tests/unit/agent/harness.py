@@ -30,6 +30,8 @@ from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
+from acme_manager.common.errors import OrderInProgress
+from acme_manager.common.storage import vault
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -40,8 +42,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_go_time
-from acme_manager.errors import OrderInProgress
-from acme_manager.storage import vault
 from tests.fakes.storage import MemoryStorage
 
 START = datetime(2026, 1, 1, tzinfo=UTC)

@@ -23,7 +23,7 @@ from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, services
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
-from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 

@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.agent.commands import CHANGED_ENV_VAR, HookCommand, run_hook_command
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support.mounts import MOUNTS
 
 ENVIRON = {"PATH": "/usr/bin:/bin", "ACME_MANAGER_TOKEN": "secret"}

@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.agent.config.load import LastValidConfigCache, wait_until_file_settles
 from acme_manager.agent.run import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
-from acme_manager.errors import ConfigInvalid
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.util.clock import SystemClock
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 

@@ -19,13 +19,13 @@ from acme_manager.agent import daemon as client_agent
 from acme_manager.agent.daemon import AgentService, run_agent_service
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner, AgentRunResult
+from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.sandbox.run import become_subreaper
+from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.domain.certificates.certificate import encode_quoted_text
-from acme_manager.errors import ConfigInvalid
-from acme_manager.sandbox.run import become_subreaper
-from acme_manager.util.systemd import SystemdNotifier
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
-from tests.unit.util.fake_systemd import FakeSystemd
+from tests.unit.common.util.fake_systemd import FakeSystemd
 
 __all__ = ["host"]
 

@@ -10,8 +10,8 @@ import pytest
 from acme_manager.agent.commands import HookCommand
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.planning.model import StepAction
-from acme_manager.config.model import VaultConfig
-from acme_manager.config.schema import list_section_keys
+from acme_manager.common.config.model import VaultConfig
+from acme_manager.common.config.schema import list_section_keys
 from scripts.reference import SECTIONS
 
 ROOT = Path(__file__).parents[3]

@@ -15,7 +15,7 @@ from acme_manager.agent.matching import certificate_identity
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
-from acme_manager.errors import ConfigInvalid, InputRejected
+from acme_manager.common.errors import ConfigInvalid, InputRejected
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]

@@ -17,7 +17,7 @@ from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.errors import NotFound
+from acme_manager.common.errors import NotFound
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import BEGIN, CHAIN, KEY, LEAF, make_certificate, pem, scan
 

@@ -28,9 +28,9 @@ from acme_manager.agent.files.formats import (
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.common.errors import StorageUnavailable
+from acme_manager.common.storage.keys import build_private_key_backup_path
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
-from acme_manager.errors import StorageUnavailable
-from acme_manager.storage.keys import build_private_key_backup_path
 from tests.unit.agent.certbot_files import NOW, certbot
 from tests.unit.agent.files.jks import read_jks
 from tests.unit.agent.harness import Host, Server, host

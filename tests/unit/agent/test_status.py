@@ -16,7 +16,7 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.tables import build_status_row, print_certificate_table
 from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
-from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 

@@ -14,7 +14,7 @@ import pytest
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.subcommands import AgentSubcommands, ConfirmationMissing
-from acme_manager.errors import NotFound
+from acme_manager.common.errors import NotFound
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]

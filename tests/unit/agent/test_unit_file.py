@@ -10,7 +10,7 @@ import yaml
 from acme_manager.agent.daemon import STOP_TIMEOUT_SECONDS
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME
-from acme_manager.cli.goflags import parse_flags_or_exit
+from acme_manager.common.cli.goflags import parse_flags_or_exit
 
 ROOT = Path(__file__).parents[3]
 UNIT = (ROOT / "config/systemd/acme-manager-client.service").read_text()

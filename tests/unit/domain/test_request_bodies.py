@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import (
     LabelParams,
@@ -16,8 +17,7 @@ from acme_manager.domain.request_bodies import (
     parse_revocation_reason,
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import InvalidRequest
-from acme_manager.http_server.requests.bodies import decode_json_body
+from acme_manager.server.http_server.requests.bodies import decode_json_body
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from acme_manager.errors import StorageUnavailable
-from acme_manager.ports.storage import VersionedValue
+from acme_manager.common.errors import StorageUnavailable
+from acme_manager.common.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
 
 

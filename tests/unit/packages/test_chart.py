@@ -15,12 +15,12 @@ import pytest
 import yaml
 
 from acme_manager import __version__
-from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
-from acme_manager.config.flags import Flags
-from acme_manager.config.load import load_config
-from acme_manager.storage.embedded import supervisor
-from acme_manager.storage.markers import START_EMPTY_KEY
-from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
+from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.common.config.flags import Flags
+from acme_manager.common.config.load import load_config
+from acme_manager.common.storage.markers import START_EMPTY_KEY
+from acme_manager.server.embedded_storage import supervisor
+from acme_manager.server.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from scripts.manual import blocks
 from scripts.packages import containers, manifest
 from tests.support.program import find_program

@@ -11,12 +11,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from acme_manager.config.embedded import StorageSecret
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.common.errors import BackupInvalid
+from acme_manager.common.storage.markers import FORMAT_KEY, _derive_marker_names
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import BackupInvalid
-from acme_manager.services.backup.backup import check_data_format_supported
-from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
-from acme_manager.storage.markers import FORMAT_KEY, _derive_marker_names
+from acme_manager.server.embedded_storage.stateful_set import VOTERS_KEY
+from acme_manager.server.services.backup.backup import check_data_format_supported
 from tests.support.program import find_program
 from tests.unit.packages.chart import render
 

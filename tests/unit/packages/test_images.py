@@ -9,8 +9,8 @@ from pathlib import Path
 
 import yaml
 
-from acme_manager.cli.goflags import parse_flags_or_exit
-from acme_manager.config.flags import Flags
+from acme_manager.common.cli.goflags import parse_flags_or_exit
+from acme_manager.common.config.flags import Flags
 from scripts.packages import images
 
 CONFIG = Path(__file__).parents[3] / "config"

@@ -8,7 +8,7 @@ import yaml
 from packaging.version import Version
 
 from acme_manager import __version__
-from acme_manager.build import is_older_version
+from acme_manager.common.build import is_older_version
 from scripts.manual import ROOT, blocks, pages
 from scripts.packages.versions import DEVELOPMENT_SUFFIX, VERSION_FILE, derive_version, stamp_version
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 from tests.support.preloaded_script import preloaded
 from tests.unit.plugins import helpers
 

@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 
 NAME = "_acme-challenge.www.example.test."
 VALUE = "v" * 43

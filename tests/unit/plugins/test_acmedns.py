@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.common.util.concurrency import map_concurrently
 from tests.support.faults import Answer, FaultProxy
 from tests.support.servers.dns_apis import AcmeDns, acme_dns
 from tests.unit.plugins.helpers import NAME, VALUE, Outcome, Zones, good, run

@@ -13,7 +13,7 @@ import tldextract
 from urllib3.util import connection
 
 from acme_manager import shipped_plugin
-from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 
 OURS = {"type": "TXT", "name": "_acme-challenge", "data": "ours"}
 OTHER = OURS | {"data": "other"}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.cli.init_questions import CA_DIRECTORY_URLS
+from acme_manager.server.cli.installation.init_questions import CA_DIRECTORY_URLS
 from scripts import admin_cli_reference, command_reference, reference
 from scripts.manual import blocks, pages
 from scripts.reference import MISSING_DESCRIPTION, render_updated_page

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from acme_manager.http_server import openapi
+from acme_manager.server.http_server import openapi
 from tests.support import serialized_names
 from tests.support.serialized_names import (
     UPDATE_COMMAND,
@@ -14,7 +14,7 @@ from tests.support.serialized_names import (
     find_unlisted,
     read_snapshot,
 )
-from tests.unit.api.harness import open_api
+from tests.unit.server.api.harness import open_api
 
 
 @pytest.fixture(scope="module")
@@ -32,10 +32,10 @@ def test_serialized_names_match_the_snapshot(places):
 
 
 def test_each_prefix_of_the_shared_map_belongs_to_one_module(places):
-    migration = {"acme_manager.services.collections.kept_entries"}
+    migration = {"acme_manager.server.services.collections.kept_entries"}
     owners = {line: set(modules) - migration for line, modules in places.items() if line.startswith("shared-map ")}
     for prefix in ("disclosed/", "operation/"):  # these collections use tables of ClusterState
-        owners[f"shared-map {prefix}"].remove("acme_manager.services.state.state")
+        owners[f"shared-map {prefix}"].remove("acme_manager.server.services.state.state")
     assert not {line: modules for line, modules in owners.items() if len(modules) > 1}, "choose an unused map prefix"
 
 
@@ -43,7 +43,7 @@ def test_a_class_can_be_pinned_by_its_full_name(places, monkeypatch, tmp_path):
     monkeypatch.setattr(serialized_names, "find_names", lambda: places)
     monkeypatch.setattr(serialized_names, "SNAPSHOT", tmp_path / "names.txt")
     serialized_names.SNAPSHOT.touch()
-    serialized_names.update_snapshot(["acme_manager.services.private_ca.declarations.CrlAddition"])
+    serialized_names.update_snapshot(["acme_manager.server.services.private_ca.declarations.CrlAddition"])
     assert "record ca_expiry crl_scope pem" in read_snapshot()
 
 

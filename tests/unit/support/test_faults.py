@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.faults import Answer, Cut, Delay, FaultProxy, HangUp, Hold, Reply, SpoilNonce, busy, fault_proxy
 from tests.support.program import WAIT_TIMEOUT_SECONDS

@@ -29,7 +29,7 @@ from acme_manager.admin_cli.output import Columns, print_fields, print_json, pri
 from acme_manager.admin_cli.overwriting import build_token_rule
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
-from acme_manager.token_scopes import SCOPE_DESCRIPTIONS
+from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS
 
 _NEVER = "never"
 _RIGHTS_FIELDS = ("scope", "domains", "issuers")

@@ -8,7 +8,7 @@ from acme_manager.admin_cli.output import Colored, print_fields, print_json, pri
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_duration, format_time_with_distance
 from acme_manager.admin_cli.waiting import poll
-from acme_manager.object_ids import DEFAULT_OWNER
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 FAILURE_COLUMNS = {"Certificate": "key", "Cause": "cause", "Error": "error"}
 

@@ -64,7 +64,7 @@ from acme_manager.admin_cli.preflight import print_findings
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
 from acme_manager.admin_cli.x509 import check_csr
-from acme_manager.object_ids import name_after_domain
+from acme_manager.common.portable.object_ids import name_after_domain
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
 _MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}

@@ -14,7 +14,7 @@ from acme_manager.admin_cli.contexts import CONTEXT_VARIABLE, Context, ContextSt
 from acme_manager.admin_cli.errors import ApiError, ExitCode, NoAccess
 from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_note
 from acme_manager.admin_cli.session import Session
-from acme_manager.object_ids import DEFAULT_OWNER
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 group = Group(
     "context",

@@ -28,7 +28,7 @@ from acme_manager.admin_cli.errors import ApiError, InvalidInput, NoAccess
 from acme_manager.admin_cli.output import can_prompt, confirm, print_fields, print_json, print_note, read_secret
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_time_with_distance
-from acme_manager.no_proxy import is_local_host
+from acme_manager.common.portable.no_proxy import is_local_host
 
 _OVERRIDING_VARIABLES = (CONTEXT_VARIABLE, "ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
 _INVITATION_PATH = "/ui/invitation?code="

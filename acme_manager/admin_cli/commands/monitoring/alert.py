@@ -18,7 +18,7 @@ from acme_manager.admin_cli.options import limit_option, search_argument
 from acme_manager.admin_cli.output import Columns, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time_with_distance
-from acme_manager.object_ids import DEFAULT_OWNER
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 _MAX_SUMMARIZED_CERTIFICATES = 3
 _SERVER_CERTIFICATE = CertificateRef("acme-server", name="api.tls")

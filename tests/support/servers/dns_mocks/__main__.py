@@ -20,9 +20,9 @@ from pathlib import Path
 import dns.tsig
 import trio
 
-from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
-from acme_manager.dev.run import TSIG_ALGORITHM, TSIG_KEY
-from acme_manager.dev.zone import run_dev_nameserver
+from acme_manager.common.config.dns_provider_forms import DNS_PROVIDER_FORMS
+from acme_manager.server.dev.run import TSIG_ALGORITHM, TSIG_KEY
+from acme_manager.server.dev.zone import run_dev_nameserver
 from tests.support.program import LOOPBACK
 from tests.support.servers.dns_mocks.base import DnsApiMock, publish_txt
 from tests.support.servers.dns_mocks.proxy import serve_mock

@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.faults import FaultProxy, converse
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS

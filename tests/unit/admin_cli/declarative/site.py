@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 import attrs
 from structlog.testing import capture_logs
 
-from acme_manager.config.model import ApiKey, CommonConfig
+from acme_manager.common.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.token import hash_secret
 from tests.support.admin_cli import run_cli
-from tests.unit.api.socket_server import Server, open_server
+from tests.unit.server.api.socket_server import Server, open_server
 
 
 @attrs.frozen

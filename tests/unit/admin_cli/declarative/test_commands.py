@@ -12,10 +12,10 @@ import yaml
 
 from acme_manager.admin_cli.declarative import server_check
 from acme_manager.admin_cli.declarative.editor_schema import build_json_schema
+from acme_manager.common.errors import IssuanceFailed
 from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
-from acme_manager.errors import IssuanceFailed
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.harness import MovableClock, token_params
+from tests.unit.server.services.harness import MovableClock, token_params
 
 FILE = """\
 version: 1

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.api.harness import ADMIN
+from tests.unit.server.api.harness import ADMIN
 
 FRAGMENTS = [
     *(

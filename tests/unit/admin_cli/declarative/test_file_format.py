@@ -15,9 +15,9 @@ from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN
 from acme_manager.admin_cli.declarative.parser import parse_resource_file
 from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
-from acme_manager.api.declarations import TeamDeclaration
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS
 from acme_manager.domain.request_bodies import TokenParams
+from acme_manager.server.api.declarations import TeamDeclaration
 from scripts.manual import ROOT
 from scripts.resource_format import GENERATED
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from acme_manager.errors import IssuanceFailed
+from acme_manager.common.errors import IssuanceFailed
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
 from tests.unit.admin_cli.declarative.site import open_site
 
@@ -64,7 +64,7 @@ async def test_transfers_free_and_take_quota():
 
 
 async def test_token_swaps_an_endpoint_at_the_limit(monkeypatch):
-    monkeypatch.setattr("acme_manager.services.endpoints.store.MAX_ENDPOINTS_PER_OWNER", 1)
+    monkeypatch.setattr("acme_manager.server.services.endpoints.store.MAX_ENDPOINTS_PER_OWNER", 1)
     async with open_cli() as cli:
         for address in ("old.shop.example", "new.shop.example"):
             text = json.dumps({"version": 1, "endpoints": [{"owner": "shop", "address": address, "agent": "web1"}]})

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.common.errors import StorageDenied
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.errors import StorageDenied
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.harness import ADMIN
+from tests.unit.server.api.audit.helpers import audited, entries
+from tests.unit.server.api.harness import ADMIN
 
 TEAMS = "version: 1\nteams: [{owner: web, max_certificates: 1}, {owner: shop}]\n"
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
-from acme_manager.storage import keys
+from acme_manager.common.storage import keys
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from tests.unit.admin_cli.declarative.site import open_site
 
 BEFORE = """\

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
+from acme_manager.server.services.issuer_settings.validation import IssuerSettingsValidator
 from tests.unit.admin_cli.declarative.site import open_site
 
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"

@@ -12,7 +12,7 @@ from acme_manager.admin_cli.declarative.sources import read_declarations
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.services.harness import token_params
+from tests.unit.server.services.harness import token_params
 
 
 def describe_team(owner, *token_names):
@@ -142,7 +142,7 @@ async def test_large_input_is_sent_in_parts_or_refused_with_its_line(monkeypatch
         assert "<stdin>:4: teams[0].contact: is too large: a team can have up to 500 KiB" in result.stderr
 
         monkeypatch.setattr(server_check, "_MAX_BATCH_DECLARATIONS", 2)
-        monkeypatch.setattr("acme_manager.api.declarations._MAX_DECLARATIONS_PER_LIST", 2)
+        monkeypatch.setattr("acme_manager.server.api.declarations._MAX_DECLARATIONS_PER_LIST", 2)
         text = "---\n".join(describe_team(owner, "a", "b", "c") for owner in ("web", "shop", "pay"))
         assert (await site.run("diff", text)).stdout.endswith("Plan: 12 to create.\n")
         limited = await site.run("diff", text.replace("{owner: web}", "{owner: web, max_token_days: 1}"), "--json")

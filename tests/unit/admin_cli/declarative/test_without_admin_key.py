@@ -7,9 +7,9 @@ import json
 import pytest
 
 from tests.support.admin_cli import run_cli
-from tests.unit.access.harness import DOMAIN, HOST
-from tests.unit.access.principals import Principal
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
+from tests.unit.server.access.harness import DOMAIN, HOST
+from tests.unit.server.access.principals import Principal
 
 NEW = {"owner": "shop", "name": "new", "issuer": "test", "domain": "new.shop.example"}
 EXISTING = {"owner": "shop", "issuer": "test", "domain": DOMAIN}

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from acme_manager.agent.cli.main import main
 from acme_manager.agent.config.ineffective import find_ineffective_flags, warn_about_temporary_folder
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.cli.agent import main
 from tests.unit.agent.harness import host
 
 __all__ = ["host"]

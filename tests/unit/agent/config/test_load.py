@@ -10,7 +10,7 @@ import yaml
 
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CertificateFileFormat, CommonSection, KeyRenewal
-from acme_manager.errors import ConfigInvalid
+from acme_manager.common.errors import ConfigInvalid
 
 GOS = """
 common:

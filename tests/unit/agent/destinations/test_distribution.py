@@ -18,9 +18,9 @@ from acme_manager.agent.config.load import LastValidConfigCache
 from acme_manager.agent.destinations import delivery, scheduling
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.errors import NotFound
-from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.common.errors import NotFound
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.common.util.concurrency import run_in_background
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.destinations.devices import Device, device, noted, program_in
 from tests.unit.agent.harness import Host, fill, host

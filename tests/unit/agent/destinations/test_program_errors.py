@@ -7,8 +7,8 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations.program import DestinationProgram, DestinationProgramFailed
-from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.common.util.clock import SystemClock
 
 
 async def test_unreadable_program_is_named_with_advice(tmp_path, monkeypatch) -> None:

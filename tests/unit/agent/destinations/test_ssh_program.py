@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.common.plugin_runner import locate_shipped_plugin
 
 LEAF = trustme.CA().issue_cert("nas.example.test")
 CERTIFICATE = LEAF.cert_chain_pems[0].bytes().decode()

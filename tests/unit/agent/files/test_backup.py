@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from acme_manager.agent.files.backup import BackupRefused, VaultKeyBackup
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem, parse_rsa_or_ecdsa_key
+from acme_manager.common.errors import StaleVersion, StorageUnavailable
+from acme_manager.common.ports.storage import Storage
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
     encode_quoted_text,
     stored_certificate_to_json,
 )
-from acme_manager.errors import StaleVersion, StorageUnavailable
-from acme_manager.ports.storage import Storage
 from tests.fakes.storage import MemoryStorage
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)

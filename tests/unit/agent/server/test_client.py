@@ -17,8 +17,8 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.errors import OrderInProgress
 
 FIRST_URL, SECOND_URL = "http://one.test/api/v1", "http://two.test/api/v1"
 QUICK = CommonSection(http_client_retry_max=3, http_client_retry_wait_min=0.0, http_client_retry_wait_max=0.001)

@@ -23,17 +23,17 @@ from acme_manager.agent.run import AgentRunner
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME, build_connection_settings
 from acme_manager.agent.server.errors import describe_connection_error
-from acme_manager.config.model import Flags, TlsConfig
+from acme_manager.common.config.model import Flags, TlsConfig
+from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE
+from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.cluster.server_identity import ServerIdentity
-from acme_manager.errors import ConfigInvalid
-from acme_manager.http_server.tls.contexts import ServerTlsManager
-from acme_manager.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE
-from acme_manager.net.pool import ProxyAwareHttpTransport
+from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from tests.support.program import LOOPBACK
 from tests.support.tls import authority, client_context, server_files
-from tests.unit.api.socket_server import Recorder, serving
 from tests.unit.domain.text.samples import DAMAGE, SECRET
+from tests.unit.server.api.socket_server import Recorder, serving
 
 TOKEN = encode_bearer_token("id", "secret")
 

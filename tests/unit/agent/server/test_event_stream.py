@@ -20,13 +20,13 @@ from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.util.concurrency import run_in_background
 from tests.simulation.full_stack.cluster import _run_without_thread
 from tests.support.agent import agent_of
-from tests.unit.api.harness import ADMIN
-from tests.unit.api.hosts.event_streams import LIST, open_node
-from tests.unit.api.hosts.long_polls import EVENTS
+from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.api.hosts.event_streams import LIST, open_node
+from tests.unit.server.api.hosts.long_polls import EVENTS
 
 CERTIFICATE = CertificateId("alice", "test", "example.com")
 

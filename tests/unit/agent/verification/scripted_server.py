@@ -11,7 +11,7 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.target import ProbeTarget
 
 LOCALHOST = "127.0.0.1"
 Script = Sequence[tuple[bytes, bytes]]  # pairs of expected input and reply
@@ -20,7 +20,7 @@ Script = Sequence[tuple[bytes, bytes]]  # pairs of expected input and reply
 @pytest.fixture(autouse=True)
 def long_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the probe timeout for busy machines."""
-    monkeypatch.setattr("acme_manager.tls_probe.handshake.ATTEMPT_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr("acme_manager.common.tls_probe.handshake.ATTEMPT_TIMEOUT_SECONDS", 60.0)
 
 
 def context(*leaves: trustme.LeafCert) -> ssl.SSLContext:

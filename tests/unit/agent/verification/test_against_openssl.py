@@ -25,11 +25,11 @@ from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.keys import build_x509_name, key_to_pem
 from acme_manager.domain.hosts.verification import ServedNameStatus
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.target import ProbeTarget
-from acme_manager.util.clock import SystemClock
 from tests.unit.agent.verification.scripted_server import long_probe_timeout, server
 
 __all__ = ["long_probe_timeout"]
@@ -116,7 +116,7 @@ async def test_verification_agrees_with_openssl(
 
             # Starting a program for the other key type is the slowest part, and has a test of its own.
             monkeypatch.setattr(
-                "acme_manager.tls_probe.handshake.fetch_leaf_for_key_type_in_subprocess", no_such_certificate
+                "acme_manager.common.tls_probe.handshake.fetch_leaf_for_key_type_in_subprocess", no_such_certificate
             )
             result = await verify_served_certificate(check, installed_pem, name=min(installed.names), retry_timeout=0)
             assert result.ok == (set(expected.values()) == {ServedNameStatus.CURRENT})

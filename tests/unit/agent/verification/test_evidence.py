@@ -15,8 +15,8 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, probe, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.sites import HostSites, PortSites
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate
 

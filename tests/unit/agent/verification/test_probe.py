@@ -15,11 +15,11 @@ import trio
 import trustme
 
 from acme_manager.agent.verification.probe import TlsProbeResult, verify_served_certificate
-from acme_manager.errors import InvalidRequest
-from acme_manager.tls_probe.handshake import fetch_served_certificate as probe_look
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.target import ProbeTarget, parse_probe_target
-from acme_manager.util.clock import SystemClock
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.tls_probe.handshake import fetch_served_certificate as probe_look
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
+from acme_manager.common.util.clock import SystemClock
 from tests.support.tls import authority
 from tests.unit.agent.verification.scripted_server import LOCALHOST, Script, context, long_probe_timeout, server
 
@@ -129,7 +129,7 @@ async def test_probe_of_an_uncooperative_server_is_inconclusive(
     protocol: str, script: Script, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if b"never" in script[0]:
-        monkeypatch.setattr("acme_manager.tls_probe.handshake._GREETING_TIMEOUT_SECONDS", 0.2)
+        monkeypatch.setattr("acme_manager.common.tls_probe.handshake._GREETING_TIMEOUT_SECONDS", 0.2)
     async with server(context(), script) as at:
         served = await run_probe(at, protocol, pem(leaf()))
     assert served.unverified
@@ -205,7 +205,7 @@ async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_cert
 
 
 async def test_refused_connection_and_timeout_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.tls_probe.handshake.ATTEMPT_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr("acme_manager.common.tls_probe.handshake.ATTEMPT_TIMEOUT_SECONDS", 0.2)
     expected = pem(leaf())
     async with server(context(), [(b"never", b"")]) as at:
         assert "no answer within" in (await run_probe(at, "", expected)).message
@@ -263,7 +263,7 @@ async def test_server_with_two_key_types_is_probed_for_the_expected_type(version
 async def test_result_is_unknown_if_openssl_cannot_select_the_key_type(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("acme_manager.tls_probe.handshake._OPENSSL_CONFIG_TEMPLATE", "{}")
+    monkeypatch.setattr("acme_manager.common.tls_probe.handshake._OPENSSL_CONFIG_TEMPLATE", "{}")
     ecdsa, rsa = leaf(), leaf(rsa=True)
     both = context(ecdsa, rsa)
     both.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -351,7 +351,7 @@ def test_an_unknown_protocol_is_refused() -> None:
 
 
 async def test_check_fails_for_a_client_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.tls_probe.leaf._is_client_only", lambda _certificate: True)
+    monkeypatch.setattr("acme_manager.common.tls_probe.leaf._is_client_only", lambda _certificate: True)
     served = leaf()
     async with server(context(served)) as at:
         result = await run_probe(at, "", pem(served))

@@ -6,8 +6,8 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
-from acme_manager.tls_probe.leaf import LeafCertificate
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import EXPIRY, INTERMEDIATE, ROOT
 

@@ -19,10 +19,10 @@ from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
+from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.hosts.verification import ServedNameStatus
-from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
-from acme_manager.tls_probe.target import ProbeTarget
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import INTERMEDIATE, ROOT
 from tests.unit.agent.verification.samples import DOVECOT, NGINX, NOW, SHOP, WILDCARD, leaf, named

@@ -14,7 +14,7 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
-from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.harness import Host, host
 from tests.unit.agent.verification.scripted_server import context, server
 from tests.unit.domain.discovery.samples import make_certificate

@@ -15,10 +15,10 @@ from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.web_servers import WebServerConfig
-from acme_manager.tls_probe.target import ProbeTarget
-from acme_manager.web_config.apache import read_apache_sites
-from acme_manager.web_config.files import ConfigFiles
-from acme_manager.web_config.model import ANY_IPV4_ADDRESS, Directive, Site, SiteAddress
+from acme_manager.agent.web_config.apache import read_apache_sites
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, Directive, Site, SiteAddress
+from acme_manager.common.tls_probe.target import ProbeTarget
 from tests.unit.agent.verification.samples import NGINX, NOW, SHOP, WILDCARD, named
 
 EXTERNAL = "192.0.2.1"

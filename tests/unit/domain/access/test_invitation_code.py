@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.errors import InvalidRequest
 
 
 def test_code_decrypts_only_its_own_ciphertext_and_has_distinct_ids() -> None:

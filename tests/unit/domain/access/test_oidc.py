@@ -5,8 +5,9 @@ from functools import partial
 import attrs
 import pytest
 
-from acme_manager.config.ui import OidcConfig
-from acme_manager.config.ui import resolve_login_rights as rights_with_teams
+from acme_manager.common.config.ui import OidcConfig
+from acme_manager.common.config.ui import resolve_login_rights as rights_with_teams
+from acme_manager.common.errors import LoginDenied
 from acme_manager.domain.access.session import (
     LoginPermissions,
     OidcIdentity,
@@ -16,7 +17,6 @@ from acme_manager.domain.access.session import (
 )
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Scope
-from acme_manager.errors import LoginDenied
 
 CONFIG = OidcConfig(
     issuer_url="https://login.example",

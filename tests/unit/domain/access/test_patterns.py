@@ -4,6 +4,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.patterns import (
     escape_glob_pattern,
     get_pattern_literal_suffix,
@@ -13,7 +14,6 @@ from acme_manager.domain.access.patterns import (
     validate_name_pattern,
     validate_pattern_complexity,
 )
-from acme_manager.errors import InvalidRequest
 
 
 def test_patterns_cover_names_with_dots_and_wildcards() -> None:

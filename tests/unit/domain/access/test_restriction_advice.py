@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from acme_manager.common.errors import NameNotAllowed
 from acme_manager.domain.access.restrictions import check_token_restrictions
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.errors import NameNotAllowed
 
 
 @pytest.mark.parametrize(("issuer", "allowed"), [("main", "(*.shop.example)"), ("private", "(main)")])

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from acme_manager.common.errors import NotAuthenticated
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
@@ -35,7 +36,6 @@ from acme_manager.domain.access.token import (
 )
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH, Certificate
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.errors import NotAuthenticated
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 TOKEN = Token(id="t1", token_hash=hash_secret("s3cret"), username="alice", scope=(Scope.READ, Scope.CREATE))

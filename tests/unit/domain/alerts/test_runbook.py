@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from acme_manager import errors
+from acme_manager.common import errors
 from acme_manager.domain.alerts.runbook import (
     RunbookEntry,
     build_runbook_link,
@@ -19,23 +19,23 @@ from acme_manager.domain.alerts.runbook import (
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.orders import causes
-from acme_manager.http_server.responses.problem_kinds import get_problem_kind
+from acme_manager.server.http_server.responses.problem_kinds import get_problem_kind
 from scripts import manual_site
 from scripts.runbook import GENERATED
 
 ROOT = Path(__file__).parents[4]
 FILES_THAT_CAUSE_ALERTS = (
-    "unit/web/overview/test_alert_advice.py",
-    "unit/web/overview/test_dashboard.py",
-    "unit/api/hosts/test_disconnects.py",
-    "unit/api/test_issuer_settings.py",
-    "unit/api/test_renewability.py",
-    "unit/services/impact/test_predictions.py",
-    "unit/services/alerts/test_host_problems.py",
-    "unit/services/alerts/test_crl_expiry.py",
+    "unit/server/web/overview/test_alert_advice.py",
+    "unit/server/web/overview/test_dashboard.py",
+    "unit/server/api/hosts/test_disconnects.py",
+    "unit/server/api/test_issuer_settings.py",
+    "unit/server/api/test_renewability.py",
+    "unit/server/services/impact/test_predictions.py",
+    "unit/server/services/alerts/test_host_problems.py",
+    "unit/server/services/alerts/test_crl_expiry.py",
     "unit/admin_cli/test_rejected_certificates.py",
-    "unit/services/dane/test_tlsa_monitor.py",
-    "unit/services/endpoints/test_checks.py",
+    "unit/server/services/dane/test_tlsa_monitor.py",
+    "unit/server/services/endpoints/test_checks.py",
     "integration/alerts/test_runbook_advice.py",
     "integration/issuance/test_identity_scan.py",
     "integration/issuance/test_revocation_survives_restore.py",
@@ -49,20 +49,20 @@ UNTESTED = {
     "messages": "it resolves automatically",
     "deploying after expiry": "it resolves automatically",
     "missing chain": "test_health_agreement.py raises and ends this alert with the reports of a simulated agent",
-    "shared name": "tests/unit/web/certificates/test_shared_names.py covers it",
-    "hook failed": "tests/unit/services/alerts/test_causes.py lists it below the alert of the plugin",
+    "shared name": "tests/unit/server/web/certificates/test_shared_names.py covers it",
+    "hook failed": "tests/unit/server/services/alerts/test_causes.py lists it below the alert of the plugin",
     "overloaded": "it needs a machine without CPU time",
     "config differs": "only Prometheus compares whole files",
     "locked out": "nobody can open a page",
     "login": "the tests of single sign-on cover it",
     "login provider": "the tests of single sign-on cover it",
-    "offboarding": "tests/unit/access/test_offboarding.py follows the advice",
+    "offboarding": "tests/unit/server/access/test_offboarding.py follows the advice",
     **dict.fromkeys(("no_issuer", "held"), "the tests of issuers and of bulk operations cover it"),
-    **dict.fromkeys(("failed rule", "renewal blocked"), "tests/unit/services/alerts/test_rules.py covers it"),
-    **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/api/test_forecast.py covers it"),
+    **dict.fromkeys(("failed rule", "renewal blocked"), "tests/unit/server/services/alerts/test_rules.py covers it"),
+    **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/server/api/test_forecast.py covers it"),
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
-    "renewal paused": "tests/unit/services/renewal/test_pause.py follows the advice",
-    "manual renewal": "tests/unit/services/imports/test_reminders.py follows the advice",
+    "renewal paused": "tests/unit/server/services/renewal/test_pause.py follows the advice",
+    "manual renewal": "tests/unit/server/services/imports/test_reminders.py follows the advice",
     "host access revoked": "tests/unit/admin_cli/test_key_replacement_outage.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
 }

@@ -23,7 +23,7 @@ from acme_manager.domain.health.condition import (
 from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
-from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
+from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 
 SETTING_NAME = re.compile(r"`|\w_\w|(?<!\S)--?[a-z]")
 REFERRAL = re.compile(r"\b(an|your) administrator|for administrators", re.IGNORECASE)

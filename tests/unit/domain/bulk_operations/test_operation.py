@@ -6,6 +6,7 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
@@ -18,7 +19,6 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.errors import InvalidRequest
 
 ISSUED = 1_764_000_000_000
 SHOP = Certificate(

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.hazmat.primitives.serialization import pkcs12 as reader
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.chain import (
     PemBundle,
@@ -31,7 +32,6 @@ from acme_manager.domain.certificates.chain import (
     export_stored_certificate_as_pkcs12,
 )
 from acme_manager.domain.certificates.keys import key_to_pem
-from acme_manager.errors import InvalidRequest
 
 START = datetime(2026, 11, 1, tzinfo=UTC)
 KEY = ec.generate_private_key(ec.SECP384R1())

@@ -14,12 +14,12 @@ from acme_manager.agent.config.model import AgentConfig, CommonSection, Configur
 from acme_manager.agent.planning.model import PlanInput, StepAction
 from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
-from acme_manager.config.schema import parse_section
+from acme_manager.common.config.schema import parse_section
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS, certificate_from_json, certificate_to_json
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
-from tests.unit.api.audit.helpers import open_audited
-from tests.unit.web.browser import administrator
+from tests.unit.server.api.audit.helpers import open_audited
+from tests.unit.server.web.browser import administrator
 
 ROOT = Path(__file__).parents[4]
 ADDED = {

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import IssuedCertificate
 from acme_manager.domain.certificates.keys import (
@@ -45,7 +46,6 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import parse_identifier, parse_san
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
-from acme_manager.errors import InvalidRequest
 
 KEY = generate_private_key(KeyType.EC256)
 START = datetime(2026, 1, 1, tzinfo=UTC)

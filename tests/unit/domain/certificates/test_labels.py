@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.labels import (
     apply_label_changes,
     matches_label_filter,
@@ -9,7 +10,6 @@ from acme_manager.domain.certificates.labels import (
     parse_labels,
     validate_labels,
 )
-from acme_manager.errors import InvalidRequest
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.names import (
     Identifier,
     IdentifierType,
@@ -21,7 +22,6 @@ from acme_manager.domain.certificates.names import (
     validate_names_share_challenge_type,
 )
 from acme_manager.domain.limits.sizes import MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE
-from acme_manager.errors import InvalidRequest
 
 DNS = IdentifierType.DNS
 IP = IdentifierType.IP

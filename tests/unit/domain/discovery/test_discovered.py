@@ -6,6 +6,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.discovery.discovered import (
     DiscoveredCertificate,
@@ -22,8 +24,6 @@ from acme_manager.domain.discovery.discovered import (
     parse_discovery_report,
 )
 from acme_manager.domain.times import SECONDS_PER_DAY
-from acme_manager.errors import InvalidRequest
-from acme_manager.util.pki_files import PkiFile
 from tests.unit.domain.discovery.samples import BEGIN, END, LEAF, make_certificate, pem, scan
 
 NOW = int(BEGIN.timestamp()) + 30 * SECONDS_PER_DAY

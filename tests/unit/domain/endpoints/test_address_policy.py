@@ -6,7 +6,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from acme_manager.config.readers import read_endpoint_networks
+from acme_manager.common.config.readers import read_endpoint_networks
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy
 
 PUBLIC = ["93.184.215.14", "2606:2800:21f::1", "::ffff:93.184.215.14", "64:ff9b::93.184.215.14"]

@@ -13,7 +13,7 @@ from acme_manager.domain.certificates.client_validation import TrustStore, valid
 from acme_manager.domain.endpoints.certificate_rules import ServedChain, find_certificate_problems
 from tests.fakes.hierarchy import make_ca
 from tests.fakes.offline_ca import ROOT, sign_csr
-from tests.unit.services.imports.buyer import OWN_CSR
+from tests.unit.server.services.imports.buyer import OWN_CSR
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 

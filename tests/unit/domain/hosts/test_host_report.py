@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
@@ -22,7 +23,6 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_name,
     validate_host_report,
 )
-from acme_manager.errors import InvalidRequest
 from tests.property.strategies import examples
 
 SERVED = ServedCertificateProbe(

@@ -5,9 +5,9 @@ import subprocess
 import pytest
 from cryptography import x509
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.imports.subject import parse_subject
-from acme_manager.errors import InvalidRequest
-from tests.unit.services.imports.buyer import OWN_KEY
+from tests.unit.server.services.imports.buyer import OWN_KEY
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from acme_manager.common.errors import AcmeProblemDocument
 from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.limits.ca_budget import (
@@ -23,7 +24,6 @@ from acme_manager.domain.limits.ca_budget import (
     record_ca_pause,
 )
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, RateLimitKind, TokenBucketLimit
-from acme_manager.errors import AcmeProblemDocument
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 NAMES = parse_san("a.example.com,*.b.example.com")

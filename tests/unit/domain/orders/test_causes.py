@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager import errors
+from acme_manager.common import errors
 from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
 from acme_manager.domain.orders.causes import (
     FailureRecovery,

@@ -8,12 +8,12 @@ import yaml
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.diff import digest_configured_settings, find_differing_fields
 from acme_manager.agent.server.client import build_request_params
-from acme_manager.config.model import IssuerConfig
-from acme_manager.config.schema import parse_section
+from acme_manager.common.config.model import IssuerConfig
+from acme_manager.common.config.schema import parse_section
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.orders.http_challenge import format_challenge
-from acme_manager.errors import InvalidRequest
-from tests.unit.services.harness import ALICE, certificate_params, open_harness
+from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 
 both_names = pytest.mark.parametrize("name", ["builtin", "kvring"])
 

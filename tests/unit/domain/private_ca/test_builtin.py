@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.private_ca.builtin import (
     INTERMEDIATE_ACTIVATION_DELAY,
     import_signed_intermediate,
@@ -19,7 +20,6 @@ from acme_manager.domain.private_ca.builtin import (
     split_ca_bundle,
 )
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.errors import InvalidRequest
 from tests.unit.domain.private_ca.external_root import DAY, START, WITHOUT_CRL_SIGN, build_root_crl, new_root, sign
 
 LACKING = (

@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.keys import CA_KEY_USAGE, build_x509_name
 from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
-from acme_manager.errors import InvalidRequest
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.domain.private_ca.external_root import WITHOUT_CRL_SIGN, build_root_crl, new_root
 

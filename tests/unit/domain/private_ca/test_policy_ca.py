@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 import pytest
 from cryptography import x509
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.keys import read_private_key
 from acme_manager.domain.private_ca.builtin import (
     import_signed_intermediate,
     prepare_intermediate_csr,
     select_signing_intermediate,
 )
-from acme_manager.errors import InvalidRequest
 from tests.fakes.hierarchy import make_ca, to_pem
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)

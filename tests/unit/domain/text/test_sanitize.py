@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
 
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, parse_csr
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.text.sanitize import (
@@ -18,7 +19,6 @@ from acme_manager.domain.text.sanitize import (
     refuse_private_keys,
     remove_private_keys,
 )
-from acme_manager.errors import InvalidRequest
 from tests.unit.domain.text.samples import DAMAGE, SECRET
 
 

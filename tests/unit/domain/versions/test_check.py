@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.domain.versions.check import check_version
 from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind
-from acme_manager.services.issuers.ca_identity import parse_ca_id
+from acme_manager.server.services.issuers.ca_identity import parse_ca_id
 from tests.fakes.hierarchy import make_ca, to_pem
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)

@@ -1,0 +1,162 @@
+"""The commands of `acme-manager-client`: the source of its help, man page and shell completions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from acme_manager.common.cli.commands import HELP_COMMAND, VERSION_COMMAND, CliCommand
+
+_CONNECTION_FLAGS = (
+    "client.config-path",
+    "client.manager-url",
+    "client.token-file",
+    "client.tls-ca-file",
+    "client.tls-pinned-key",
+)
+_NAME_ARGUMENT_HELP = "NAME is a certificate's name, its domain, or ISSUER/DOMAIN."
+
+
+def _define_agent_command(
+    name: str,
+    arguments: str,
+    summary: str,
+    details: str,
+    *,
+    flags: Sequence[str],
+    examples: Sequence[str],
+    manual_page: str = "deployment/agent.md",
+    aliases: Sequence[str] = (),
+) -> CliCommand:
+    """Return a command that uses the agent's flags, and checks its arguments itself."""
+    return CliCommand(
+        name=name,
+        summary=summary,
+        details=details,
+        arguments=arguments,
+        max_arguments=None,
+        examples=examples,
+        shown_flags=(*_CONNECTION_FLAGS, *flags),
+        aliases=aliases,
+        manual_page=manual_page,
+    )
+
+
+AGENT = CliCommand(
+    name="acme-manager-client",
+    summary="Run the ACME Manager agent, which requests, installs and renews this host's certificates.",
+    details="With a command, the program runs that command and exits.",
+    arguments="[COMMAND]",
+    examples=("status", "-dry-run", "-client.once"),
+    flags_class="acme_manager.agent.flags:AgentFlags",
+    manual_page="deployment/agent.md",
+    commands=(
+        _define_agent_command(
+            "status",
+            "[NAME…]",
+            "Show this host's certificates: days left, next renewal and pending actions.",
+            _NAME_ARGUMENT_HELP,
+            flags=("json",),
+            examples=("", "-json"),
+        ),
+        _define_agent_command(
+            "list",
+            "[NAME…]",
+            "List the certificates on the server that this API token can read.",
+            _NAME_ARGUMENT_HELP,
+            flags=("json",),
+            examples=("", "-json"),
+        ),
+        _define_agent_command(
+            "get",
+            "NAME…",
+            "Print a certificate and its chain as PEM.",
+            f"{_NAME_ARGUMENT_HELP} With -json, the output includes the private key if the server generated it.",
+            flags=("json",),
+            examples=("www.example.com > www.pem",),
+        ),
+        _define_agent_command(
+            "renew",
+            "NAME…",
+            "Renew certificates now.",
+            f"{_NAME_ARGUMENT_HELP} The agent service then installs the new certificates.",
+            flags=("json", "yes", "dry-run"),
+            examples=("www.example.com",),
+        ),
+        _define_agent_command(
+            "revoke",
+            "NAME…",
+            "Revoke certificates and delete them on the server.",
+            f"{_NAME_ARGUMENT_HELP} The command asks for confirmation.",
+            flags=("json", "yes", "dry-run"),
+            examples=("letsencrypt/www.example.com",),
+        ),
+        _define_agent_command(
+            "delete",
+            "NAME…",
+            "Delete certificates on the server, and their files on this host.",
+            f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes them if "
+            "common.revoke_on_delete is set.",
+            flags=("json", "yes", "dry-run", "remove-entry"),
+            examples=("www.example.com", "www.example.com -remove-entry"),
+        ),
+        _define_agent_command(
+            "deliver",
+            "DESTINATION…",
+            "Deploy certificates to destinations, such as appliances, now.",
+            "DESTINATION is a name under 'destinations' in the agent's configuration. With -dry-run, the command "
+            "only tests the login and shows what would change.",
+            flags=("json", "dry-run"),
+            examples=("firewall -dry-run", "firewall"),
+            manual_page="deployment/destinations.md",
+        ),
+        _define_agent_command(
+            "run-hooks",
+            "[NAME…]",
+            "Run the deploy hooks of installed certificates now, to test the hooks.",
+            f"{_NAME_ARGUMENT_HELP} The command runs post_cmd_run, needs no server, and changes no certificate. The "
+            "exit code is 5 if a hook fails.",
+            flags=("json", "dry-run"),
+            examples=("", "www.example.com -client.config-path=new-config.yml"),
+            manual_page="deployment/deploy-hooks.md",
+        ),
+        _define_agent_command(
+            "report",
+            "PATH…",
+            "Add certificates found in files to the server's discovered certificates.",
+            "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
+            flags=("password-file", "dry-run"),
+            examples=("/etc/ssl/private scan.xml",),
+            manual_page="certificates/discovery.md",
+        ),
+        _define_agent_command(
+            "eab",
+            "[CLIENT…]",
+            "Print this API token's External Account Binding (EAB) credentials.",
+            "An ACME client uses them to order from the built-in ACME server. With the name of a client, the command "
+            "prints the complete setup for that client.",
+            flags=("json",),
+            examples=("", "certbot"),
+            manual_page="deployment/acme-server.md",
+            aliases=("acme-key",),
+        ),
+        _define_agent_command(
+            "upgrade",
+            "",
+            "Upgrade the agent to the version that the server offers.",
+            "Run it as root. With -dry-run, the command only compares the versions.",
+            flags=("dry-run",),
+            examples=("-dry-run", ""),
+        ),
+        CliCommand(
+            name="setup",
+            summary="Enroll this host, install a certificate and configure the web server.",
+            details="The install command on a certificate's page in the web UI runs setup for you. setup reads the "
+            "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
+            examples=("-server=https://acme.example.com:8989", "-undo"),
+            flags_class="acme_manager.agent.cli.setup_host:SetupFlags",
+            manual_page="deployment/agent.md",
+        ),
+        HELP_COMMAND,
+        VERSION_COMMAND,
+    ),
+)

@@ -1,0 +1,314 @@
+"""Edits Apache's virtual hosts to serve a certificate. A plain virtual host is copied, as TLS needs another port."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from functools import lru_cache
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.setup.web_servers.change import (
+    Replacement,
+    WebServerConfigChange,
+    WebServerDriver,
+    WebServerRefused,
+    apply_replacements,
+    build_file_edits,
+    read_text_losslessly,
+)
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.routing import (
+    ANY_HOSTS,
+    Address,
+    Listener,
+    choose_local_address,
+)
+from acme_manager.agent.setup.web_servers.sites import (
+    EditableSite,
+    SiteEdit,
+    SiteFinder,
+    build_site_listeners,
+    plan_site_edits,
+)
+from acme_manager.agent.web_config.apache import (
+    list_server_names,
+    list_tls_sites,
+    parse_apache_config,
+    read_apache_directives,
+)
+from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import (
+    ANY_ADDRESS,
+    Directive,
+    list_arguments,
+    split_host_and_port,
+)
+from acme_manager.common.installation.host_commands import HostCommandFailed, find_executable, run_host_command
+from acme_manager.domain.hosts.service_snippets import APACHE
+
+_RED_HAT_SERVER_ROOT = Path("/etc/httpd")
+_DEBIAN_SERVER_ROOT = Path("/etc/apache2")  # also SUSE's
+_MAIN_FILES = ("apache2.conf", "httpd.conf", "conf/httpd.conf")
+_SYSCONFIG_FILES = (Path("/etc/sysconfig/apache2"), Path("/etc/sysconfig/httpd"))  # apachectl runs them as scripts
+_EXPORTED_VARIABLE = re.compile(r"""^export (\w+)=["']?([^\s"']*)""", re.MULTILINE)
+_ASSUME_SSL_MODULE = "LoadModule ssl_module"  # the change enables the module, and with it the sites that depend on it
+_SSL_ENGINE_ON = re.compile(r"^[ \t]*SSLEngine[ \t]+on\b", re.MULTILINE | re.IGNORECASE)
+_NAME_DIRECTIVES = frozenset({"servername", "serveralias"})
+_FILE_DIRECTIVES = frozenset({"sslcertificatefile", "sslcertificatekeyfile", "sslcertificatechainfile"})
+_TLS_PORT = 443
+
+
+def _get_config_folder() -> Path:
+    return _RED_HAT_SERVER_ROOT if _RED_HAT_SERVER_ROOT.is_dir() else _DEBIAN_SERVER_ROOT
+
+
+def _locate_main_file(files: ConfigFiles) -> Path:
+    candidates = [_get_config_folder() / name for name in _MAIN_FILES]
+    return next(filter(files.exists, candidates), candidates[0])
+
+
+def _read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
+    """Return the directives that are in effect once TLS is enabled, and the server root."""
+    folder = _get_config_folder()
+    main_file = _locate_main_file(files)
+    script = files.read_text(folder / "envvars") if files.exists(folder / "envvars") else ""
+    environ = dict(_EXPORTED_VARIABLE.findall(script.replace("$SUFFIX", "")))
+    return read_apache_directives(
+        files, main_file, server_root=folder, defines=["SSL"], environ=environ, before=_ASSUME_SSL_MODULE
+    )
+
+
+def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
+    directives, server_root = _read_configuration(files)
+    yield from _SYSCONFIG_FILES
+    yield from files.list_folder(_get_config_folder() / "mods-available")  # a2enmod adds some of these files
+    for directive in directives:
+        if directive.name == "loadmodule":
+            yield from (server_root / file for file in directive.words[2:])
+    yield from (server_root / file for file in list_arguments(directives, "loadfile"))
+
+
+def _list_sites(directives: Sequence[Directive], server_root: Path) -> Sequence[EditableSite]:
+    tls_sites = {id(site.block): site for site in list_tls_sites(directives, server_root)}
+    sites = []
+    for block in directives:
+        if block.name != "virtualhost":
+            continue
+        tls_site = tls_sites.get(id(block))
+        targets = list_arguments(block.children, "redirect") + list_arguments(block.children, "rewriterule")
+        site = EditableSite(
+            block=block,
+            names=list(dict.fromkeys(list_server_names(block))),
+            tls_addresses=_list_addresses(block) if tls_site else [],
+            certificate_files=tls_site.certificate_files if tls_site else [],
+            is_redirect_only=any("https:" in target for target in targets),
+        )
+        sites.append(site)
+    candidates = [site for site in sites if not site.names] or sites[:1]
+    template = next((site for site in candidates if not site.is_redirect_only), None)
+    return [msgspec.structs.replace(site, is_template=site is template) for site in sites]
+
+
+def _list_addresses(block: Directive) -> Sequence[Address]:
+    addresses = (split_host_and_port(word, _TLS_PORT) for word in block.words[1:])
+    return [(ANY_ADDRESS if host in {*ANY_HOSTS, "_default_"} else host, port) for host, port in addresses]
+
+
+def _get_planned_addresses(site: EditableSite) -> Sequence[Address]:
+    return site.tls_addresses or list(dict.fromkeys((host, _TLS_PORT) for host, _ in _list_addresses(site.block)))
+
+
+def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
+    """Match as Apache does: the first virtual host wins, even if only a wildcard alias matches."""
+    positions = {name: position for position, site in reversed(list(enumerate(sites))) for name in site.names}
+    patterns = [name for name in positions if _is_pattern(name)]
+
+    def find_site(name: str) -> EditableSite | None:
+        matches = [positions[key] for key in (name, *patterns) if key in positions and fnmatchcase(name, key)]
+        return sites[min(matches)] if matches else None
+
+    return find_site
+
+
+def _is_pattern(name: str) -> bool:
+    return "*" in name or "?" in name
+
+
+def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
+    return build_site_listeners(_list_sites(*_read_configuration(files)), new, _index_sites)
+
+
+def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
+    directives, server_root = _read_configuration(files)
+    sites = _list_sites(directives, server_root)
+    edits = plan_site_edits(sites, new, _index_sites)
+    editor = _VirtualHostEditor(files, server_root, directives, [site for site in sites if site.tls_addresses], new)
+    replacements = defaultdict(list)
+    for edit in edits:
+        if not edit.is_applied(new):
+            for path, replacement in editor.list_replacements(edit):
+                replacements[path].append(replacement)
+    # Red Hat's apachectl only starts and stops Apache.
+    program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
+    return WebServerConfigChange(
+        edits=build_file_edits(replacements),
+        check=choose_local_address(_get_planned_addresses(edits[0].site)),
+        module="" if "ssl_module" in run_host_command([program, "-M"]) else _get_ssl_module_to_enable(),
+        previous=[certificate for edit in edits for certificate in edit.previous],
+    )
+
+
+class _VirtualHostEditor(msgspec.Struct, frozen=True):
+    """Turns the edits of sites into replacements in Apache's files. Methods raise WebServerRefused."""
+
+    files: ConfigFiles
+    server_root: Path
+    global_directives: Sequence[Directive]
+    tls_sites: Sequence[EditableSite]
+    new: NewCertificate
+
+    def list_replacements(self, edit: SiteEdit) -> Iterator[tuple[Path, Replacement]]:
+        """Yield the changes for one edit, each with its file."""
+        site = edit.site
+        block = site.block
+        self._require_outside_macro(block)
+        text = self.files.read_text(block.path)
+        start_tag = text[block.start : block.body_start]
+        body_end = text.rindex("\n", 0, block.end - 1) + 1
+        body = text[block.body_start : body_end]
+        new_body = self._format_file_lines(edit) + self._remove_directives(body, block.path, _FILE_DIRECTIVES)
+        names = edit.copy_names
+        if not site.tls_addresses:
+            hosts = (f"[{host}]" if ":" in host else host for host, _ in _get_planned_addresses(site))
+            start_tag = f"<VirtualHost {' '.join(f'{host}:{_TLS_PORT}' for host in hosts)}>\n"
+            new_body = self._remove_directives(new_body, block.path, {"sslengine"}) + "\tSSLEngine on\n"
+            names = site.names if any(map(self.new.match, site.names)) else self.new.names
+        elif not names:
+            yield block.path, Replacement(block.body_start, body_end, new_body)
+            return
+        elif edit.site_names != site.names:
+            yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
+        if names != site.names:
+            new_body = self._set_names(new_body, block, names)
+        yield self._place_copy(f"{start_tag}{new_body}</VirtualHost>\n", site, names)
+
+    def _place_copy(self, copy: str, source: EditableSite, names: Sequence[str]) -> tuple[Path, Replacement]:
+        """Insert a virtual host before the wildcards that would hide it, or else after the hosts that it would hide."""
+        addresses = set(_get_planned_addresses(source))
+        anchor = source
+        for site in self.tls_sites:
+            if addresses.isdisjoint(site.tls_addresses):
+                continue
+            if _hides_any_name(set(site.names) - set(names), names):
+                self._require_outside_macro(site.block)
+                return site.block.path, Replacement(site.block.start, site.block.start, f"{copy}\n")
+            if site.block.path == source.block.path or _hides_any_name(names, site.names):
+                anchor = site
+        self._require_outside_macro(anchor.block)
+        return anchor.block.path, Replacement(anchor.block.end, anchor.block.end, f"\n{copy}")
+
+    def _require_outside_macro(self, block: Directive) -> None:
+        if any(block.start in span for span in _find_macro_spans(self.files.read_text(block.path), block.path)):
+            raise WebServerRefused(
+                f"the virtual host in {block.path} is part of a macro, which other sites may use. To configure Apache "
+                "yourself, end the install command with `sudo sh -s -- -web-server=none`"
+            )
+
+    def _format_file_lines(self, edit: SiteEdit) -> str:
+        block = edit.site.block
+        scope = block.children if list_arguments(block.children, "sslcertificatefile") else self.global_directives
+        lines = f"\tSSLCertificateFile {self.new.paths[0]}\n\tSSLCertificateKeyFile {self.new.paths[1]}\n"
+        for index, certificate in enumerate(edit.previous):
+            if not certificate.is_retained:
+                continue
+            if list_arguments(scope, "sslcertificatechainfile"):
+                raise WebServerRefused(
+                    f"the SSLCertificateChainFile in {block.path} would give the new certificate the wrong chain: "
+                    f"append the chain file to the existing certificate {certificate.path}, remove the directive, and "
+                    "run the command again"
+                )
+            keys = list_arguments(scope, "sslcertificatekeyfile")
+            key = keys[index] if index < len(keys) else certificate.path  # Apache matches them by their order
+            lines += f'\tSSLCertificateFile "{certificate.path}"\n\tSSLCertificateKeyFile "{key}"\n'
+        return lines
+
+    def _set_names(self, body: str, block: Directive, names: Sequence[str]) -> str:
+        # Only an alias can be a pattern, and without a ServerName, the virtual host would take the machine's name.
+        server_name = next((name for name in names if not _is_pattern(name)), re.sub(r"[*?]", "wildcard", names[0]))
+        aliases = "".join(f"\tServerAlias {name}\n" for name in names if name != server_name)
+        return f"\tServerName {server_name}\n{aliases}{self._remove_directives(body, block.path, _NAME_DIRECTIVES)}"
+
+    def _remove_directives(self, text: str, path: Path, names: Collection[str]) -> str:
+        """Return the text without these directives. An include that has any is replaced by the rest of its text."""
+        replacements = []
+        for directive in _walk_directives(parse_apache_config(text, path)):
+            if directive.name in names:
+                replacements.append(Replacement(directive.start, directive.end, ""))
+            elif directive.name in {"include", "includeoptional"}:
+                paths = self.files.expand(self.server_root / directive.words[-1])
+                included = "".join(f"{self.files.read_text(file).rstrip()}\n" for file in paths if file.is_file())
+                with self.files.enter_block(path):
+                    rest = self._remove_directives(included, path, names)
+                if rest != included:
+                    replacements.append(Replacement(directive.start, directive.end, rest))
+        return apply_replacements(text, replacements)
+
+
+def _walk_directives(directives: Iterable[Directive]) -> Iterator[Directive]:
+    for directive in directives:
+        yield directive
+        yield from _walk_directives(directive.children)
+
+
+@lru_cache(maxsize=2)  # one file may have all virtual hosts
+def _find_macro_spans(text: str, path: Path) -> Sequence[range]:
+    directives = _walk_directives(parse_apache_config(text, path))
+    return [range(directive.start, directive.end) for directive in directives if directive.name == "macro"]
+
+
+def _hides_any_name(aliases: Iterable[str], names: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, alias) for alias in aliases if _is_pattern(alias) for name in names)
+
+
+def _get_ssl_module_to_enable() -> str:
+    """Return the name of the TLS module for `a2enmod`. Raises WebServerRefused if the user must enable it manually."""
+    if find_executable("a2enflag"):
+        commands = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
+        raise WebServerRefused(f"Apache has no TLS yet: run `{commands}` as root, then run the install command again")
+    if not find_executable("a2enmod"):
+        raise WebServerRefused(
+            "Apache has no TLS yet: install mod_ssl, restart httpd, and run the install command again"
+        )
+    return "ssl"
+
+
+def disable_unused_apache_modules(names: Sequence[str], reload_command: Sequence[str]) -> None:
+    """Disable these modules, unless a site uses TLS by now or another module depends on them."""
+    sites = _DEBIAN_SERVER_ROOT.glob("sites-enabled/*")
+    if names and not any(
+        _SSL_ENGINE_ON.search(read_text_losslessly(site_file)) for site_file in sites if site_file.is_file()
+    ):
+        for name in (*names, *names):  # twice, because modules may depend on each other
+            with suppress(HostCommandFailed):
+                run_host_command(["a2dismod", "-q", name])
+        run_host_command(reload_command)
+
+
+WEB_SERVER = WebServerDriver(
+    kind=APACHE,
+    program="apachectl",
+    process_names=["apache2", "httpd"],
+    test_command=CONFIG_TEST_COMMANDS["apache"],
+    reload_command=["apachectl", "graceful"],
+    locate_main_file=lambda: _locate_main_file(ConfigFiles()),
+    plan_edits=_plan_edits,
+    read_listeners=_read_listeners,
+    list_code_files=_list_code_files,
+    helper_programs=["a2enmod", "a2dismod"],
+)

@@ -1,0 +1,245 @@
+"""Changes to a web server's files: previewed first, and rolled back completely if the web server rejects them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from difflib import unified_diff
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.setup.root_only import require_writable_only_by_root
+from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.agent.setup.web_servers.routing import Address, Listener, NameOutcome, compare_listeners
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
+from acme_manager.domain.hosts.service_snippets import WebServerSnippet
+from acme_manager.domain.hosts.verification import is_name_covered
+
+_SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
+RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts
+
+
+class WebServerRefused(AcmeManagerError):
+    """The web server can't be configured automatically; the message says why."""
+
+
+class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a file before and after a change. An empty text stands for a missing file."""
+
+    path: Path
+    before: str
+    after: str
+
+    @property
+    def diff(self) -> str:
+        """The changed lines, with one line of context."""
+        old = self.before.splitlines()
+        new = self.after.splitlines()
+        return "\n".join(line for line in list(unified_diff(old, new, lineterm="", n=1))[2:] if line[:2] != "@@")
+
+
+class Replacement(msgspec.Struct, frozen=True):
+    """The text that replaces the characters between two offsets."""
+
+    start: int
+    end: int
+    text: str
+
+
+def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:
+    """Return the text with replacements that don't overlap. Insertions at the same offset keep their order."""
+    parts = []
+    offset = 0
+    for replacement in sorted(dict.fromkeys(replacements), key=lambda item: (item.start, item.end)):
+        parts += [text[offset : replacement.start], replacement.text]
+        offset = replacement.end
+    return "".join(parts) + text[offset:]
+
+
+def build_file_edits(replacements_by_file: Mapping[Path, Iterable[Replacement]]) -> Sequence[ConfigFileEdit]:
+    """Return the edits that make these replacements, omitting files that are unchanged."""
+    edits = []
+    for path, replacements in replacements_by_file.items():
+        before = read_text_losslessly(path) if path.exists() else ""
+        edits.append(ConfigFileEdit(path=path, before=before, after=apply_replacements(before, replacements)))
+    return [edit for edit in edits if edit.after != edit.before]
+
+
+class PlannedConfigFiles(ConfigFiles):
+    """A configuration as it will be after some edits."""
+
+    def __init__(self, edits: Iterable[ConfigFileEdit] = ()) -> None:
+        super().__init__()
+        self._texts = {edit.path: edit.after for edit in edits}
+
+    def read_text(self, path: Path) -> str:
+        """Return a file's planned text."""
+        if path not in self._texts:
+            self._texts[path] = super().read_text(path)
+        return self._texts[path]
+
+
+class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
+    """The edits that make a web server use a certificate, and the `host:port` at which it then serves it.
+
+    `module` is an Apache module to enable. `previous` lists the certificates that the changed sites had.
+    """
+
+    edits: Sequence[ConfigFileEdit]
+    check: str
+    module: str = ""
+    previous: Sequence[SiteCertificate] = ()
+    outcomes: Sequence[NameOutcome] = ()
+
+    @property
+    def served_files(self) -> frozenset[Path]:
+        """The certificate files that the web server serves for any of their names after the change."""
+        return frozenset(
+            certificate.path
+            for outcome in self.outcomes
+            for certificate in outcome.after
+            if is_name_covered(certificate.names, outcome.name)
+        )
+
+
+class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
+    """Detects, configures and reloads one kind of web server.
+
+    `test_command` validates the configuration, and `reload_command` is for hosts without systemd. `process_names` are
+    the names of the process and the service, which differ between systems. `plan_edits` returns the change that serves
+    a certificate, and `read_listeners` predicts what a configuration serves. `list_code_files` reads the whole
+    configuration, and returns the modules and scripts that the web server loads.
+    """
+
+    kind: WebServerSnippet
+    program: str
+    process_names: Sequence[str]
+    test_command: Sequence[str]
+    reload_command: Sequence[str]
+    locate_main_file: Callable[[], Path]  # of the configuration that is edited, tested and reloaded
+    plan_edits: Callable[[ConfigFiles, NewCertificate], WebServerConfigChange]
+    read_listeners: Callable[[ConfigFiles, NewCertificate], Mapping[Address, Listener]]
+    list_code_files: Callable[[ConfigFiles], Iterable[Path]]
+    helper_programs: Sequence[str] = ()  # other programs that the commands run
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether the web server is installed on this host."""
+        return find_executable(self.program) is not None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a process of the web server is running on this host."""
+        return any(_read_process_name(process) in self.process_names for process in Path("/proc").glob("[0-9]*"))
+
+    def build_reload_command(self, systemctl_verb: str = "reload") -> Sequence[str]:
+        """Return the command that makes the web server reload its configuration."""
+        if not SYSTEMD_RUNTIME_DIR.is_dir():
+            return self.reload_command
+        shipped = (name for name in self.process_names if (_SYSTEMD_UNIT_DIR / f"{name}.service").exists())
+        return ["systemctl", systemctl_verb, next(shipped, self.process_names[0])]
+
+    def plan_change(self, new: NewCertificate, running_configs: Sequence[Sequence[Path]] = ()) -> WebServerConfigChange:
+        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError.
+
+        `running_configs` has the files of each running instance of the web server, beginning with its main file.
+        """
+        self._require_safe_to_run(())
+        if running_configs:
+            self._require_main_file_in_use(running_configs)
+        change = self.plan_edits(PlannedConfigFiles(), new)
+        before = self.read_listeners(PlannedConfigFiles(), new)
+        after = self.read_listeners(PlannedConfigFiles(change.edits), new)
+        outcomes = compare_listeners(before, after, new.names)
+        self._require_intended_outcomes(outcomes, new)
+        previous = [certificate for certificate in dict.fromkeys(change.previous) if certificate.path != new.file]
+        return msgspec.structs.replace(change, previous=previous, outcomes=outcomes)
+
+    def _require_main_file_in_use(self, running_configs: Sequence[Sequence[Path]]) -> None:
+        """Raise WebServerRefused if no running instance reads the configuration that would be edited."""
+        main_file = self.locate_main_file()
+        if os.path.realpath(main_file) not in {os.path.realpath(path) for paths in running_configs for path in paths}:
+            raise WebServerRefused(
+                f"{self.kind.name} runs with {running_configs[0][0]}, but the install command can only change "
+                f"{main_file}. To get the certificate files and configure {self.kind.name} yourself, end the install "
+                "command with `sudo sh -s -- -web-server=none`"
+            )
+
+    def _require_intended_outcomes(self, outcomes: Sequence[NameOutcome], new: NewCertificate) -> None:
+        """Raise WebServerRefused if no name gets the new certificate, or a name gets the wrong kind of certificate."""
+        for outcome in outcomes:
+            exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
+            if exact_file and new.replaces_exact:
+                raise WebServerRefused(
+                    f"-replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still serve "
+                    f"{exact_file}: run the install command without -replace, and then remove that file, and any SNI "
+                    "filter for that name, from the web server's configuration"
+                )
+        served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
+        if not served:
+            raise WebServerRefused(
+                f"{self.kind.name} would not serve the certificate, because another site answers for {new.names[0]}: "
+                "put the site for that name before the other site, and run the install command again"
+            )
+        for outcome in served:
+            had_exact = find_best_match(outcome.before, outcome.name) is NameMatch.EXACT
+            if had_exact and find_best_match(outcome.after, outcome.name) is not NameMatch.EXACT:
+                raise WebServerRefused(
+                    f"the wildcard would displace {outcome.before[0].path}, the certificate for {outcome.name}: give "
+                    "that name its own site with that certificate, and run the install command again"
+                )
+
+    def _require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
+        """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits."""
+        programs = map(find_executable, (self.program, *self.process_names, *self.helper_programs))
+        require_writable_only_by_root(self.kind.name, [Path(program) for program in programs if program])
+        files = PlannedConfigFiles(edits)
+        code_files = list(self.list_code_files(files))
+        paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
+        require_writable_only_by_root(self.kind.name, sorted(paths))
+
+    def apply_config_change(self, change: WebServerConfigChange) -> None:
+        """Write the files and reload the web server. If the web server rejects them, restore the previous files.
+
+        Raises AcmeManagerError and OSError.
+        """
+        self._require_safe_to_run(change.edits)
+        try:
+            for edit in change.edits:
+                _write_or_remove_file(edit.path, edit.after)
+            if change.module:
+                run_host_command(["a2enmod", "-q", change.module])
+            run_host_command(self.test_command)
+            run_host_command(self.build_reload_command(RELOAD_IF_RUNNING))
+        except BaseException:
+            if change.module:
+                run_host_command(["a2dismod", "-q", change.module])
+            for edit in change.edits:
+                _write_or_remove_file(edit.path, edit.before)
+            raise
+
+
+def _write_or_remove_file(path: Path, text: str) -> None:
+    if not text:
+        path.unlink(missing_ok=True)
+        return
+    is_new = not path.exists()
+    write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
+    if is_new:  # the web server may start as another user
+        path.chmod(0o644)
+
+
+def _read_process_name(proc_dir: Path) -> str:
+    try:
+        return (proc_dir / "comm").read_text().strip()
+    except OSError:  # the process has exited
+        return ""
+
+
+def read_text_losslessly(path: Path) -> str:
+    """Return a file's text, preserving its line endings and any bytes that are not UTF-8."""
+    return path.read_bytes().decode("utf-8", "surrogateescape")

@@ -1,0 +1,292 @@
+"""Edits `bind` lines to serve a certificate, in the HAProxy configuration file of Debian's and Red Hat's packages."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import count, pairwise
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.setup.web_servers.change import (
+    ConfigFileEdit,
+    PlannedConfigFiles,
+    Replacement,
+    WebServerConfigChange,
+    WebServerDriver,
+    WebServerRefused,
+    apply_replacements,
+    build_file_edits,
+    read_text_losslessly,
+)
+from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.agent.setup.web_servers.routing import (
+    Address,
+    Listener,
+    choose_local_address,
+    sort_by_client_preference,
+)
+from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS, HAPROXY_CONFIG
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.haproxy import (
+    expand_crt_path,
+    list_enabled_sections,
+    parse_haproxy_config,
+    parse_lines,
+    read_haproxy_sites,
+)
+from acme_manager.agent.web_config.model import (
+    ANY_ADDRESS,
+    Directive,
+    Site,
+    list_arguments,
+)
+from acme_manager.domain.hosts.service_snippets import HAPROXY
+from acme_manager.domain.hosts.verification import get_covering_wildcard
+
+CONFIG = HAPROXY_CONFIG
+_SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script
+_CRT_OPTION = re.compile(r"""#.*|(?<!\S)(?P<kind>crt|crt-list)[ \t]+["']?(?P<place>[^\s"'#]+)["']?""")
+_CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
+_TLS_PORT = 443
+
+
+class _Entry(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate of a `bind`. `option` is its `crt` or `crt-list` option, and `list_line` its line in the list."""
+
+    certificate: SiteCertificate
+    option: Directive
+    list_line: Directive | None
+    filters: Sequence[str]
+    is_single_file: bool  # not one of the files of a folder or a bundle
+
+    @property
+    def is_own_option(self) -> bool:
+        """Whether the certificate has a `crt` option that loads nothing else."""
+        return self.is_single_file and self.list_line is None
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names for which HAProxy selects the certificate, and with a leading `!`, the exceptions."""
+        return self.filters or self.certificate.names
+
+
+class _Bind:
+    """A `bind` line with TLS, and its certificates in order."""
+
+    def __init__(self, site: Site, entries: Sequence[_Entry]) -> None:
+        self.site = site
+        self.entries = entries
+        self._entries_by_name: dict[str, list[_Entry]] = {}
+        for entry in entries:
+            for name in entry.names:
+                self._entries_by_name.setdefault(name, []).append(entry)
+        self.names = site.names | {name.removeprefix("!") for name in self._entries_by_name}
+
+    def find_entries(self, name: str) -> Sequence[_Entry]:
+        """Return the entries that list a name, followed by those that have a wildcard for the name."""
+        wildcards = self._entries_by_name.get(get_covering_wildcard(name), ())
+        return [*self._entries_by_name.get(name, ()), *(entry for entry in wildcards if f"!{name}" not in entry.names)]
+
+    def select_certificates(self, name: str) -> Sequence[SiteCertificate]:
+        """Select as HAProxy does: the first match of each key algorithm, or else the first certificate."""
+        default = [] if "strict-sni" in self.site.block.words else self.entries[:1]
+        entries = self.find_entries(name) or default
+        return list({entry.certificate.algorithm: entry.certificate for entry in reversed(entries)}.values())
+
+
+def _read_lines(files: ConfigFiles, *section_names: str) -> Sequence[Directive]:
+    sections = parse_haproxy_config(files.read_text(CONFIG), CONFIG)
+    return [line for section in sections if section.name in section_names for line in section.children]
+
+
+def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
+    yield _SERVICE_DEFAULTS
+    for line in _read_lines(files, "global"):
+        if line.name.startswith("lua-load"):
+            yield from map(Path, line.words[1:2])
+    for line in _read_lines(files, "frontend", "listen"):
+        yield from (Path(value) for option, value in pairwise(line.words) if option == "crt-list")
+
+
+def _read_binds(files: ConfigFiles, new: NewCertificate) -> Sequence[_Bind]:
+    folder = Path("/", *list_arguments(_read_lines(files, "global"), "crt-base")[-1:])
+    sites = read_haproxy_sites(files, [CONFIG])
+    return [_Bind(site, list(_read_entries(files, site.block, folder, new))) for site in sites]
+
+
+def _read_entries(files: ConfigFiles, bind: Directive, folder: Path, new: NewCertificate) -> Iterator[_Entry]:
+    for match in _CRT_OPTION.finditer(files.read_text(CONFIG), bind.start, bind.end):
+        if not match["kind"]:
+            continue
+        option = Directive([match["kind"], match["place"]], CONFIG, *match.span())
+        place = Path(match["place"])
+        list_lines = parse_lines(files.read_text(place), place) if option.name == "crt-list" else [None]
+        for line in list_lines:
+            name, *filters = _CRT_LIST_OPTIONS.sub(" ", " ".join(line.words)).split() if line else [str(place)]
+            path = folder / name
+            for file in [path] if path == new.file else expand_crt_path(files, path):
+                yield _Entry(
+                    certificate=new.read_certificate(file),
+                    option=option,
+                    list_line=line,
+                    filters=[word.lower() for word in filters],
+                    is_single_file=file == path,
+                )
+
+
+def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
+    listeners = {}
+    for bind in _read_binds(files, new):
+        addresses = [(address.host, address.port) for address in bind.site.addresses]
+        names = frozenset(name for name in bind.names if not name.startswith("~"))
+        for address in addresses or [(bind.site.block.words[1], 0)]:
+            listeners[address] = Listener(names, bind.select_certificates)
+    return listeners
+
+
+def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
+    binds = _read_binds(files, new)
+    if not binds:
+        return _add_tls_bind(files, new)
+    targets = [bind for bind in binds if any(map(new.match, bind.names)) or any(map(bind.find_entries, new.names))]
+    targets = targets or [next((bind for bind in binds if bind.site.addresses), binds[0])]
+    replacements: list[Replacement] = []
+    previous: list[SiteCertificate] = []
+    for bind in targets:
+        loaded = [entry for entry in bind.entries if entry.certificate.path == new.file]
+        if not loaded or (new.replaces_exact and all(entry.is_own_option for entry in loaded)):
+            reviewed = _review_competing_certificates(bind, new)
+            replacements += _add_certificate(files, bind, reviewed, new)
+            previous += reviewed
+    addresses = [address for bind in targets for address in bind.site.addresses if not address.proxy_protocol]
+    return WebServerConfigChange(
+        edits=_add_precedence_filters(build_file_edits({CONFIG: replacements}), new),
+        check=choose_local_address([(address.host, address.port) for address in addresses]),
+        previous=previous,
+    )
+
+
+def _add_tls_bind(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
+    sections = list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
+    lines = [line for section in sections if section.name in {"frontend", "listen"} for line in section.children]
+    bind = next((line for line in lines if line.name == "bind" and re.search(r":80(,|$)", line.words[1])), None)
+    if bind is None:
+        raise WebServerRefused(
+            f"{CONFIG} has no `bind` on port 80 or with `ssl`: add a frontend, and run the install command again"
+        )
+    hosts = [address.removesuffix(":80") for address in bind.words[1].split(",") if address.endswith(":80")]
+    margin = files.read_text(CONFIG)[bind.start : bind.end].partition("bind")[0]
+    line = f"\n{margin}bind {','.join(f'{host}:{_TLS_PORT}' for host in hosts)} ssl crt {new.file}"
+    return WebServerConfigChange(
+        edits=build_file_edits({CONFIG: [Replacement(bind.end, bind.end, line)]}),
+        check=choose_local_address([(host.strip("[]") or ANY_ADDRESS, _TLS_PORT) for host in hosts]),
+    )
+
+
+def _is_replaceable_for(certificate: SiteCertificate, name: str, new: NewCertificate) -> bool:
+    """Return True if the new certificate covers a name at least as specifically as an existing certificate."""
+    return new.match(name) >= max(find_best_match([certificate], name), NameMatch.WILDCARD)
+
+
+def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence[SiteCertificate]:
+    """Return the certificates that list a name which the new certificate takes, marked if they stay beside it."""
+    competing = [
+        (entry.certificate.path, name)
+        for entry in bind.entries
+        for name in entry.names
+        if f"*.{name}" not in entry.names and _is_replaceable_for(entry.certificate, name, new)
+    ]
+    return new.mark_retained_certificates(dict(competing), [name for _, name in competing])
+
+
+def _add_certificate(
+    files: ConfigFiles, bind: _Bind, reviewed: Sequence[SiteCertificate], new: NewCertificate
+) -> Iterator[Replacement]:
+    """Add the new file before the certificates that it replaces, and remove the options that are then redundant."""
+    replaced_files = {certificate.path for certificate in reviewed if not certificate.is_retained}
+    replaced = [entry for entry in bind.entries if entry.certificate.path in replaced_files]
+    if not replaced:
+        line = bind.site.block
+        text = files.read_text(CONFIG)[line.start : line.end]
+        end = bind.entries[-1].option.end if bind.entries else line.start + len(text.partition("#")[0].rstrip())
+        yield Replacement(end, end, f" crt {new.file}")
+        return
+    start = replaced[0].option.start - 1  # an option starts after a space
+    yield Replacement(start, start, f" crt {new.file}")
+    for entry in replaced:
+        is_redundant = all(_is_replaceable_for(entry.certificate, name, new) for name in entry.names)
+        if is_redundant and entry.is_own_option:
+            yield Replacement(entry.option.start - 1, entry.option.end, "")
+
+
+def _add_precedence_filters(edits: Sequence[ConfigFileEdit], new: NewCertificate) -> Sequence[ConfigFileEdit]:
+    """Extend the edits with SNI filters for the certificates that would hide a better certificate from clients.
+
+    HAProxy prefers an ECDSA wildcard to an RSA certificate for the exact name. Only a `crt-list` can have filters.
+    """
+    files = PlannedConfigFiles(edits)
+    edits_by_path = {edit.path: edit for edit in edits}
+    list_paths = (CONFIG.with_name(f"acme-manager-{number}.crt-list") for number in count(1))
+    replacements = defaultdict(list)
+    for bind in _read_binds(files, new):
+        for entry, names in _find_hiding_entries(bind, new):
+            filters = _format_filters(entry, names)
+            line = entry.list_line
+            if line:
+                words = [line.words[0].partition("[")[0], *_CRT_LIST_OPTIONS.findall(" ".join(line.words)), filters]
+                replacements[line.path].append(Replacement(line.start, line.end, " ".join(words)))
+            else:
+                path = next(path for path in list_paths if not path.exists())
+                edits_by_path[path] = ConfigFileEdit(
+                    path=path, before="", after=f"{entry.certificate.path} {filters}\n"
+                )
+                replacements[CONFIG].append(Replacement(entry.option.start, entry.option.end, f"crt-list {path}"))
+    for path, file_replacements in replacements.items():
+        after = apply_replacements(files.read_text(path), file_replacements)
+        edits_by_path[path] = ConfigFileEdit(path=path, before=read_text_losslessly(path), after=after)
+    return list(edits_by_path.values())
+
+
+def _find_hiding_entries(bind: _Bind, new: NewCertificate) -> Iterator[tuple[_Entry, Collection[str]]]:
+    """Yield each entry that clients would get instead of a certificate for the exact name, with those names."""
+    names_by_certificate = defaultdict(set)
+    for name in filter(new.match, bind.names):
+        certificates = sort_by_client_preference(entry.certificate for entry in bind.find_entries(name))
+        if find_best_match(certificates, name) is not NameMatch.EXACT:
+            continue
+        for certificate in certificates:
+            if certificate.match(name) is NameMatch.EXACT:
+                break
+            names_by_certificate[certificate].add(name)
+    for entry in bind.entries:
+        if entry.certificate in names_by_certificate:
+            yield entry, names_by_certificate[entry.certificate]
+
+
+def _format_filters(entry: _Entry, excluded: Collection[str]) -> str:
+    """Return the SNI filters that select an entry for all its names but the excluded names. Raises WebServerRefused."""
+    if not entry.is_single_file:
+        raise WebServerRefused(
+            f"HAProxy would prefer {entry.certificate.path} for {min(excluded)}, and a file in a folder or bundle "
+            "can't have an SNI filter: move the file elsewhere, load it with its own `crt` option, and run the install "
+            "command again"
+        )
+    kept = [name for name in entry.names if name not in excluded]
+    return " ".join([*kept, *(f"!{name}" for name in sorted(excluded))])
+
+
+WEB_SERVER = WebServerDriver(
+    kind=HAPROXY,
+    program="haproxy",
+    process_names=["haproxy"],
+    test_command=CONFIG_TEST_COMMANDS["haproxy"],
+    reload_command=["service", "haproxy", "reload"],
+    locate_main_file=lambda: CONFIG,
+    plan_edits=_plan_edits,
+    read_listeners=_read_listeners,
+    list_code_files=_list_code_files,
+    helper_programs=["service", "/etc/init.d/haproxy"],
+)

@@ -1,0 +1,134 @@
+"""Predicts which certificate each name gets, and compares the predictions from before and after a change."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.setup.web_servers.key_types import NameMatch, SiteCertificate
+from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS
+from acme_manager.domain.hosts.verification import is_name_covered
+
+Address = tuple[str, int]
+ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
+_PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
+REPLACE_ADVICE = "To switch to the wildcard, end the install command with `sudo sh -s -- -replace`"
+UNKNOWN_NAME = ""
+"""Stands for all names that no site and no certificate has, and for clients without SNI."""
+
+
+class Listener(msgspec.Struct, frozen=True):
+    """The names that are known at one TLS address, and the function that returns the certificates for any name."""
+
+    names: frozenset[str]
+    select_certificates: Callable[[str], Sequence[SiteCertificate]]
+
+
+class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The certificates that a name gets at one address, before and after a change. Clients prefer the first."""
+
+    name: str
+    address: Address
+    before: tuple[SiteCertificate, ...]
+    after: tuple[SiteCertificate, ...]
+
+    def gets_file(self, file: Path) -> bool:
+        """Return True if the name gets this certificate after the change."""
+        return any(certificate.path == file for certificate in self.after)
+
+    def find_overriding_file(self, new: SiteCertificate) -> Path | None:
+        """Return the certificate for the exact name that stays although a wildcard of `new` covers the name."""
+        if new.match(self.name) is not NameMatch.WILDCARD:
+            return None
+        exact = (certificate.path for certificate in self.after if certificate.match(self.name) is NameMatch.EXACT)
+        return next(exact, None)
+
+
+def compare_listeners(
+    before: Mapping[Address, Listener], after: Mapping[Address, Listener], new_names: Collection[str]
+) -> Sequence[NameOutcome]:
+    """Return the outcome for every known name at every address."""
+    outcomes = []
+    for address, listener in after.items():
+        previous = _find_listener(before, address)
+        completed = _complete_prefix_patterns(listener.names, new_names)
+        for name in sorted({*listener.names, *previous.names, *new_names, *completed, UNKNOWN_NAME}):
+            outcome = NameOutcome(
+                name=name,
+                address=address,
+                before=sort_by_client_preference(previous.select_certificates(name)),
+                after=sort_by_client_preference(listener.select_certificates(name)),
+            )
+            outcomes.append(outcome)
+    return outcomes
+
+
+def _complete_prefix_patterns(site_names: Iterable[str], new_names: Iterable[str]) -> set[str]:
+    """Return the names that match both a site such as `mail.*` and a wildcard of the new certificate."""
+    labels = [name.removesuffix(".*") for name in site_names if _PREFIX_PATTERN.fullmatch(name)]
+    return {name.replace("*", label) for name in new_names if name.startswith("*.") for label in labels}
+
+
+def _find_listener(listeners: Mapping[Address, Listener], address: Address) -> Listener:
+    host, port = address
+    for candidate in (host, ANY_IPV6_ADDRESS if ":" in host else ANY_IPV4_ADDRESS, ANY_ADDRESS):
+        if (candidate, port) in listeners:
+            return listeners[candidate, port]
+    return Listener(frozenset(), lambda _name: ())
+
+
+def sort_by_client_preference(certificates: Iterable[SiteCertificate]) -> tuple[SiteCertificate, ...]:
+    """Return the certificates with ECDSA before RSA."""
+    return tuple(sorted(certificates, key=lambda certificate: certificate.algorithm != "ECDSA"))
+
+
+def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) -> Sequence[str]:
+    """Return notes on the other names that change their certificate, and on covered names that don't get `new`."""
+    served_names = {outcome.name for outcome in outcomes if outcome.gets_file(new.path)}
+    changed = []
+    kept = []
+    for outcome in sorted(outcomes, key=lambda outcome: outcome.name == UNKNOWN_NAME):
+        label = f"  {outcome.name or 'names without a site'} on port {outcome.address[1]}"
+        is_requested = outcome.name in new.names and outcome.gets_file(new.path)
+        is_first_default = outcome.name == UNKNOWN_NAME and not outcome.before
+        if outcome.before == outcome.after:
+            if outcome.name not in served_names and is_name_covered(new.names, outcome.name):
+                kept.append(f"{label}: {_format_files(outcome.after, new)}")
+        elif not (is_requested or is_first_default):
+            change = f"{_format_files(outcome.before, new)} -> {_format_files(outcome.after, new)}"
+            changed.append(f"{label}: {change}{_format_mismatch_warning(outcome)}")
+    notes = ["No other name changes its certificate."]
+    if changed:
+        notes = ["\n".join(["These other names will change their certificate:", *dict.fromkeys(changed)])]
+    if kept:
+        heading = "These names will not get the new certificate, although the certificate covers them:"
+        notes.append("\n".join([heading, *dict.fromkeys(kept)]))
+    if any(outcome.find_overriding_file(new) for outcome in outcomes):
+        notes.append(f"A certificate for the exact name takes precedence. {REPLACE_ADVICE}.")
+    return notes
+
+
+def _format_files(certificates: Sequence[SiteCertificate], new: SiteCertificate) -> str:
+    files = ("the new certificate" if certificate == new else str(certificate.path) for certificate in certificates)
+    return " and ".join(files) or "no certificate file"
+
+
+def _format_mismatch_warning(outcome: NameOutcome) -> str:
+    if outcome.name == UNKNOWN_NAME or (outcome.after and is_name_covered(outcome.after[0].names, outcome.name)):
+        return ""
+    if outcome.name.startswith("*"):
+        return "\n    Warning: names below this wildcard get TLS errors, unless they have their own site."
+    return "\n    Warning: clients will get TLS errors. If the name is in use, first give the name its own site."
+
+
+def choose_local_address(addresses: Sequence[Address]) -> str:
+    """Return the `host:port` at which this host reaches a site; empty if the site has no address."""
+    if not addresses:
+        return ""
+    host, port = min(addresses, key=lambda address: address[0] not in {ANY_ADDRESS, ANY_IPV4_ADDRESS})
+    if host in ANY_HOSTS:
+        host = "::1" if host == ANY_IPV6_ADDRESS else "127.0.0.1"
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,252 @@
+"""Parses Apache's configuration, and finds its TLS sites."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import (
+    ANY_ADDRESS,
+    ANY_IPV4_ADDRESS,
+    ANY_IPV6_ADDRESS,
+    ANY_PORT,
+    Directive,
+    Site,
+    SiteAddress,
+    build_syntax_error,
+    list_arguments,
+    split_host_and_port,
+)
+
+_LINE = re.compile(r"(?:\\\r?\n|[^\n])++\n?")
+_CONTINUATION = re.compile(r"\\\r?\n")
+_WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")
+_VARIABLE = re.compile(r"[$@]\{[^${}]+\}|[$%@]\w+")  # also the parameters of macros
+_BUILT_IN_MODULES = frozenset({"core", "http", "log_config", "logio", "so", "unixd", "version", "watchdog"})
+_CONDITIONS = frozenset({"ifdefine", "ifdirective", "iffile", "ifmodule", "ifsection", "ifversion"})
+_ANY_ADDRESS_SPELLINGS = frozenset({"", "_default_", ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
+
+
+def parse_apache_config(text: str, path: Path) -> Sequence[Directive]:
+    """Parse one file. Offsets span whole lines, and sections lose their brackets. Raises WebConfigUnreadable."""
+    directives: list[Directive] = []
+    open_sections: list[tuple[Directive, list[Directive]]] = []  # each with the directives before it
+    for match in _LINE.finditer(text):
+        line = _CONTINUATION.sub("", match[0]).strip()
+        if not line or line.startswith("#"):
+            continue
+        if line.startswith("</"):
+            if not open_sections:
+                raise build_syntax_error(path, text, match.start())
+            section, siblings = open_sections.pop()
+            siblings.append(replace(section, end=match.end(), children=directives, body_start=section.end))
+            directives = siblings
+        elif line.startswith("<"):
+            words = _split_words(line[1:].rpartition(">")[0]) or [""]
+            open_sections.append((Directive(words, path, *match.span()), directives))
+            directives = []
+        else:
+            directives.append(Directive(_split_words(line), path, *match.span()))
+    if open_sections:
+        raise build_syntax_error(path, text, open_sections[-1][0].start)
+    return directives
+
+
+def _split_words(line: str) -> list[str]:
+    return ["".join(groups) for groups in _WORD.findall(line)]
+
+
+def read_apache_directives(
+    files: ConfigFiles,
+    main_file: Path,
+    *,
+    server_root: Path,
+    defines: Collection[str] = (),
+    environ: Mapping[str, str] | None = None,
+    before: str = "",
+    after: str = "",
+) -> tuple[Sequence[Directive], Path]:
+    """Return the directives that are in effect, and the final server root. Raises WebConfigUnreadable.
+
+    `defines`, `before` and `after` are Apache's options -D, -C and -c.
+    """
+    variables = {f"${{{name}}}": value for name, value in (environ or {}).items()}
+    preprocessor = _Preprocessor(files, server_root, set(defines), variables)
+    main_file = server_root / main_file
+    directives = [
+        directive
+        for text in (before, files.read_text(main_file), after)
+        for directive in preprocessor.expand(parse_apache_config(text, main_file), {})
+    ]
+    return directives, preprocessor.server_root
+
+
+def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Sequence[Site]:
+    """Return the virtual hosts at addresses with TLS. Has the options and errors of `read_apache_directives`."""
+    directives, server_root = read_apache_directives(files, main_file, **options)
+    tls_sites = list_tls_sites(directives, server_root)
+    return [*tls_sites, *_list_sites_with_inherited_tls(directives, server_root, tls_sites)]
+
+
+def _list_sites_with_inherited_tls(
+    directives: Sequence[Directive], server_root: Path, tls_sites: Sequence[Site]
+) -> Iterator[Site]:
+    """Yield a site for each address at which a virtual host lacks `SSLEngine on`, but the first virtual host has it."""
+    tls_sites_by_block = {id(site.block): site for site in tls_sites}
+    default_sites: dict[SiteAddress, Site | None] = {}  # None if the address has no TLS
+    for block in (directive for directive in directives if directive.name == "virtualhost"):
+        tls_site = tls_sites_by_block.get(id(block))
+        own_files = [server_root / file for file in list_arguments(block.children, "sslcertificatefile")]
+        for word in block.words[1:]:
+            address = _parse_address(word, proxy_protocol=False)
+            default_site = default_sites.setdefault(address, tls_site)
+            if default_site and not tls_site:
+                yield Site(
+                    names=frozenset(list_server_names(block)),
+                    addresses=[replace(address, proxy_protocol=default_site.addresses[0].proxy_protocol)],
+                    certificate_files=own_files or default_site.certificate_files,
+                    block=block,
+                )
+
+
+def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequence[Site]:
+    """Return the virtual hosts with TLS among the directives of a whole configuration."""
+    inherited = {
+        name: list_arguments(directives, name) for name in ("sslengine", "sslcertificatefile", "remoteipproxyprotocol")
+    }
+    global_names = [_normalize_server_name(name) for name in list_arguments(directives, "servername")[-1:]]
+    sites = []
+    for block in directives:
+        if block.name != "virtualhost":
+            continue
+        settings = {name: list_arguments(block.children, name) or default for name, default in inherited.items()}
+        if not _is_on(settings["sslengine"]):
+            continue
+        proxy_protocol = _is_on(settings["remoteipproxyprotocol"])
+        addresses = [_parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]]
+        names = set(list_server_names(block))
+        has_any_address = any(address.host == ANY_ADDRESS for address in addresses)
+        if has_any_address and not list_arguments(block.children, "servername"):
+            names.update(global_names)  # at a specific address, Apache takes the name from reverse DNS instead
+        site = Site(
+            names=frozenset(names),
+            addresses=addresses,
+            certificate_files=[server_root / file for file in settings["sslcertificatefile"]],
+            block=block,
+        )
+        sites.append(site)
+    return sites
+
+
+def list_server_names(block: Directive) -> Sequence[str]:
+    """Return the name and the aliases of a virtual host, in lower case."""
+    names = list_arguments(block.children, "servername")[-1:] + list_arguments(block.children, "serveralias")
+    return [_normalize_server_name(name) for name in names]
+
+
+def _normalize_server_name(name: str) -> str:
+    return name.lower().rpartition("://")[2].partition(":")[0]
+
+
+def _is_on(arguments: Sequence[str]) -> bool:
+    return bool(arguments) and arguments[-1].lower() == "on"
+
+
+def _parse_address(address: str, *, proxy_protocol: bool) -> SiteAddress:
+    host, port = split_host_and_port(address, ANY_PORT)
+    return SiteAddress(ANY_ADDRESS if host in _ANY_ADDRESS_SPELLINGS else host, port, proxy_protocol)
+
+
+@attrs.define
+class _Preprocessor:
+    """Applies includes, conditions, variables and macros in the order in which Apache reads them."""
+
+    files: ConfigFiles
+    server_root: Path
+    defines: set[str]
+    variables: dict[str, str]  # by reference, such as `${NAME}`
+    modules: set[str] = attrs.field(factory=lambda: set(_BUILT_IN_MODULES))
+    macros: dict[str, Directive] = attrs.field(factory=dict)
+
+    def expand(self, directives: Sequence[Directive], parameters: Mapping[str, str]) -> Iterator[Directive]:
+        """Yield the directives that are in effect. `parameters` are those of the enclosing macro."""
+        for original in directives:
+            self.files.count_bytes(len(original.words))  # a macro repeats directives
+            words = [self._substitute(word, parameters) for word in original.words]
+            directive = replace(original, words=words)
+            if len(words) == 1:
+                continue
+            if directive.name == "macro":
+                self.macros[words[1].lower()] = original
+            elif directive.body_start or directive.name in {"include", "includeoptional", "use"}:
+                with self.files.enter_block(directive.path):
+                    yield from self._expand_block(directive, parameters)
+            else:
+                self._record_setting(directive)
+                yield directive
+
+    def _expand_block(self, directive: Directive, parameters: Mapping[str, str]) -> Iterator[Directive]:
+        _, argument, *values = directive.words
+        if directive.name in _CONDITIONS:
+            if self._is_true(directive.name, argument.removeprefix("!")) != argument.startswith("!"):
+                yield from self.expand(directive.children, parameters)
+        elif directive.body_start:
+            yield replace(directive, children=list(self.expand(directive.children, parameters)))
+        elif directive.name != "use":
+            for path in self.files.expand(self.server_root / argument):
+                if directive.name == "include" or self.files.exists(path):
+                    yield from self._include(path)
+        elif argument.lower() in self.macros:
+            macro = self.macros[argument.lower()]
+            yield from self.expand(macro.children, dict(zip(macro.words[2:], values, strict=False)))
+
+    def _include(self, path: Path) -> Iterator[Directive]:
+        if not self.files.is_folder(path):
+            yield from self.expand(parse_apache_config(self.files.read_text(path), path), {})
+            return
+        with self.files.enter_block(path):
+            for entry in self.files.list_folder(path):
+                yield from self._include(entry)
+
+    def _substitute(self, word: str, parameters: Mapping[str, str]) -> str:
+        def look_up(reference: re.Match[str]) -> str:
+            value = parameters.get(reference[0], self.variables.get(reference[0], reference[0]))
+            self.files.count_bytes(len(value))
+            return value
+
+        return _VARIABLE.sub(look_up, word)
+
+    def _record_setting(self, directive: Directive) -> None:
+        _, argument, *values = directive.words
+        match directive.name:
+            case "serverroot":
+                self.server_root = Path(argument)
+            case "loadmodule":
+                self.modules.add(_normalize_module_name(argument))
+            case "define":
+                self.defines.add(argument)
+                if values:
+                    self.variables[f"${{{argument}}}"] = values[0]
+            case "undefine":
+                self.defines.discard(argument)
+
+    def _is_true(self, condition: str, argument: str) -> bool:
+        match condition:
+            case "ifdefine":
+                return argument in self.defines
+            case "ifmodule":
+                return _normalize_module_name(argument) in self.modules
+            case "iffile":
+                return self.files.exists(self.server_root / argument)
+        return not argument.startswith("<")  # assumes a current Apache, which has every directive
+
+
+def _normalize_module_name(name: str) -> str:
+    """Return `ssl` for `ssl_module` and `mod_ssl.c`."""
+    return name.removesuffix("_module").removesuffix(".c").removeprefix("mod_").removeprefix("mpm_")

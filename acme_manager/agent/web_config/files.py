@@ -1,0 +1,142 @@
+"""Reads the files of one configuration, within limits, and notices when they change."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.common.util.files import get_file_fingerprints
+
+_MAX_TOTAL_BYTES = 64 << 20
+_MAX_STEPS = 200_000  # file accesses and nested blocks
+_MAX_NESTING = 50
+_MAX_LINKS_PER_PATH = 40
+_HOST_ROOT = Path("/")
+
+
+class ConfigFiles:
+    """The files that a service sees below `root`, which may be a container's. Methods raise WebConfigUnreadable."""
+
+    def __init__(self, root: Path = _HOST_ROOT) -> None:
+        self._root = root
+        self._fingerprints: dict[Path, object] = {}
+        self._bytes_left = _MAX_TOTAL_BYTES
+        self._steps_left = _MAX_STEPS
+        self._nesting = 0
+
+    @property
+    def accessed_paths(self) -> list[Path]:
+        """The files and folders that were read or looked for."""
+        return list(self._fingerprints)
+
+    def have_changed(self) -> bool:
+        """Return True if a file or folder has changed since it was accessed."""
+        try:
+            return any(
+                get_file_fingerprints(self._resolve(path)) != known for path, known in self._fingerprints.items()
+            )
+        except WebConfigUnreadable:
+            return True
+
+    def read_text(self, path: Path) -> str:
+        """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty."""
+        file = self._access(path)
+        try:
+            size = file.stat().st_size
+            if not (size and file.is_file()):
+                return ""
+            self.count_bytes(size)
+            with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb") as stream:
+                return stream.read(size).decode("utf-8", "surrogateescape")
+        except OSError as error:
+            raise WebConfigUnreadable(f"{path} can't be read: {error.strerror}") from error
+
+    def exists(self, path: Path) -> bool:
+        """Return True if a file or folder exists."""
+        return os.path.exists(self._access(path))  # noqa: PTH110 never raises
+
+    def is_folder(self, path: Path) -> bool:
+        """Return True if the path leads to a folder."""
+        return os.path.isdir(self._access(path))  # noqa: PTH112 never raises
+
+    def expand(self, pattern: Path) -> list[Path]:
+        """Return the sorted paths that match a shell pattern. A path without wildcards need not exist."""
+        if not _has_wildcard(str(pattern)):
+            return [pattern]
+        paths = [Path()]
+        for part in pattern.parts:
+            if _has_wildcard(part):
+                paths = [entry for folder in paths for entry in self.list_folder(folder, part)]
+            else:
+                paths = [folder / part for folder in paths]
+        return [path for path in paths if self.exists(path)]
+
+    def list_folder(self, folder: Path, pattern: str = "*") -> list[Path]:
+        """Return the sorted entries that match a pattern, without hidden files; empty if there is no such folder."""
+        try:
+            names = sorted(entry.name for entry in self._access(folder).iterdir())
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+        except OSError as error:
+            raise WebConfigUnreadable(f"{folder} can't be read: {error.strerror}") from error
+        return [folder / name for name in names if fnmatchcase(name, pattern) and not name.startswith(".")]
+
+    @contextmanager
+    def enter_block(self, path: Path) -> Iterator[None]:
+        """Count a block, an include or a macro in the file `path`, so that a cycle ends with an error."""
+        self._count_step()
+        if self._nesting == _MAX_NESTING:
+            raise WebConfigUnreadable(f"{path} is nested too deeply: check whether the file includes itself")
+        self._nesting += 1
+        try:
+            yield
+        finally:
+            self._nesting -= 1
+
+    def count_bytes(self, size: int) -> None:
+        """Count text from a file or a variable towards the size limit of the configuration."""
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise WebConfigUnreadable(f"the configuration is larger than {_MAX_TOTAL_BYTES >> 20} MiB")
+
+    def _count_step(self) -> None:
+        self._steps_left -= 1
+        if self._steps_left < 0:
+            raise WebConfigUnreadable(f"the configuration has more than {_MAX_STEPS} files and blocks")
+
+    def _access(self, path: Path) -> Path:
+        self._count_step()
+        file = self._resolve(path)
+        self._fingerprints.setdefault(path, get_file_fingerprints(file))
+        return file
+
+    def _resolve(self, path: Path) -> Path:
+        """Return the path on this host. The kernel would resolve a container's absolute links from the host's root."""
+        if self._root == _HOST_ROOT:
+            return path
+        resolved = Path()
+        remaining = list(reversed(path.parts))
+        links = 0
+        while remaining:
+            part = remaining.pop()
+            if part.startswith("/"):
+                resolved = Path()
+            elif part == "..":
+                resolved = resolved.parent
+            else:
+                try:
+                    remaining += reversed((self._root / resolved / part).readlink().parts)
+                    links += 1
+                except OSError:  # not a link
+                    resolved /= part
+            if links > _MAX_LINKS_PER_PATH:
+                raise WebConfigUnreadable(f"{path} can't be read: too many levels of symbolic links")
+        return self._root / resolved
+
+
+def _has_wildcard(text: str) -> bool:
+    return any(character in text for character in "*?[")

@@ -1,0 +1,72 @@
+"""The directives and sites of a web server's configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.common.errors import AcmeManagerError
+
+ANY_ADDRESS = "*"
+ANY_IPV4_ADDRESS = "0.0.0.0"  # noqa: S104 only compared, not bound
+ANY_IPV6_ADDRESS = "::"
+ANY_PORT = 0
+
+
+class WebConfigUnreadable(AcmeManagerError):
+    """A web server's configuration can't be read or parsed; the message says why."""
+
+
+class Directive(msgspec.Struct, frozen=True):
+    """A directive: its words, its offsets in the text of `path`, and its children, which begin at `body_start`."""
+
+    words: Sequence[str]
+    path: Path
+    start: int
+    end: int
+    children: Sequence[Directive] = ()
+    body_start: int = 0
+
+    @property
+    def name(self) -> str:
+        """The first word, in lower case."""
+        return self.words[0].lower()
+
+
+class SiteAddress(msgspec.Struct, frozen=True):
+    """A TCP address at which a site accepts TLS. `host` is an IP address without brackets, or a host name."""
+
+    host: str
+    port: int
+    proxy_protocol: bool = False  # connections must begin with a PROXY header
+
+
+class Site(msgspec.Struct, frozen=True, kw_only=True):
+    """A TLS site: a `server` of nginx, a virtual host of Apache, or a `bind` of HAProxy."""
+
+    names: frozenset[str]  # in lower case; also wildcards and other patterns
+    addresses: Sequence[SiteAddress]  # empty if the site has only other kinds of sockets
+    certificate_files: Sequence[Path]
+    block: Directive
+    is_default: bool = False  # declared as the site for unknown names
+
+
+def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:
+    """Return the arguments of all directives with a name, which is given in lower case."""
+    return [word for directive in directives if directive.name == name for word in directive.words[1:]]
+
+
+def split_host_and_port(address: str, default_port: int) -> tuple[str, int]:
+    """Split `host`, `port`, `host:port` or `[host]:port`. A missing host is empty, and the port `*` is the default."""
+    host, _, port = address.rpartition(":")
+    if port.isdecimal():
+        return host.strip("[]"), int(port)
+    return address.removesuffix(":*").strip("[]"), default_port
+
+
+def build_syntax_error(path: Path, text: str, offset: int) -> WebConfigUnreadable:
+    """Return the error for a file that can't be parsed at an offset."""
+    line = text.count("\n", 0, offset) + 1
+    return WebConfigUnreadable(f"{path} can't be parsed at line {line}: check the file's syntax")

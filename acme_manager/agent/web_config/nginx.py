@@ -1,0 +1,140 @@
+"""Parses nginx's configuration, and finds its TLS sites."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import (
+    ANY_ADDRESS,
+    ANY_IPV4_ADDRESS,
+    Directive,
+    Site,
+    SiteAddress,
+    build_syntax_error,
+    list_arguments,
+    split_host_and_port,
+)
+
+_DEFAULT_PORT = 80
+_TOKEN = re.compile(
+    r"""\s+|\#[^\n]*|(?P<sign>[;{}])
+    |(?P<word>"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?:\\.|\$\{[^}]*\}|[^\s;{}\\])+)""",
+    re.VERBOSE | re.DOTALL,
+)
+_LUA_TOKEN = re.compile(
+    r"""--\[(=*)\[.*?\]\1\]|--[^\n]*|\[(=*)\[.*?\]\2\]|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?P<brace>[{}])""", re.DOTALL
+)
+
+
+def parse_nginx_config(text: str, path: Path) -> Sequence[Directive]:
+    """Parse an nginx configuration file. Raises WebConfigUnreadable if it can't be parsed completely."""
+    stack = [(list[Directive](), list[str](), 0, 0)]
+    words = list[str]()
+    start = 0
+    offset = 0
+    while offset < len(text) and (token := _TOKEN.match(text, offset)):
+        offset = token.end()
+        if token["word"]:
+            start = start if words else token.start()
+            words.append(token["word"].strip("\"'"))
+        elif token["sign"] == "{" and words and words[0].endswith("_by_lua_block"):
+            offset = _find_lua_block_end(text, offset)
+            words = []
+        elif token["sign"] == "{":
+            stack.append(([], words or [""], start, offset))
+            words = []
+        elif token["sign"] == "}" and len(stack) > 1:
+            children, block_words, block_start, body_start = stack.pop()
+            stack[-1][0].append(Directive(block_words, path, block_start, offset, children, body_start))
+            words = []
+        elif token["sign"]:
+            if words:
+                stack[-1][0].append(Directive(words, path, start, offset))
+            words = []
+    if offset < len(text) or len(stack) > 1 or words:
+        raise build_syntax_error(path, text, start)
+    return stack[0][0]
+
+
+def _find_lua_block_end(text: str, body_start: int) -> int:
+    """Return the offset after a Lua block's closing brace, ignoring braces in Lua strings and comments."""
+    depth = 1
+    for token in _LUA_TOKEN.finditer(text, body_start):
+        depth += {"{": 1, "}": -1}.get(token["brace"] or "", 0)
+        if not depth:
+            return token.end()
+    return len(text)
+
+
+def read_nginx_http_context(files: ConfigFiles, main_file: Path) -> Sequence[Directive]:
+    """Return the directives in `http`, with the includes of `http` and `server` applied. Raises WebConfigUnreadable."""
+
+    def expand(directives: Sequence[Directive]) -> Iterator[Directive]:
+        for directive in directives:
+            if directive.name == "include":
+                with files.enter_block(directive.path):
+                    for path in files.expand(main_file.parent / directive.words[-1]):
+                        yield from expand(parse_nginx_config(files.read_text(path), path))
+            elif directive.name in {"http", "server"}:
+                with files.enter_block(directive.path):
+                    yield replace(directive, children=list(expand(directive.children)))
+            else:
+                yield directive
+
+    blocks = expand(parse_nginx_config(files.read_text(main_file), main_file))
+    return [directive for block in blocks if block.name == "http" for directive in block.children]
+
+
+def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
+    """Return the `server` blocks that accept HTTPS. Raises WebConfigUnreadable."""
+    http = read_nginx_http_context(files, main_file)
+    servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
+    socket_options: dict[tuple[str, int], set[str]] = {}  # an option of one block applies to all blocks at the address
+    for _, listens in servers:
+        for address, options in listens.items():
+            socket_options.setdefault(address, set()).update(options)
+    inherited_files = list_arguments(http, "ssl_certificate")
+    sites = []
+    for block, listens in servers:
+        tls_addresses = [address for address in listens if "ssl" in socket_options[address]]
+        if not tls_addresses or "on" in list_arguments(block.children, "ssl_reject_handshake"):
+            continue
+        certificate_files = list_arguments(block.children, "ssl_certificate") or inherited_files
+        site = Site(
+            names=frozenset(list_server_names(block)),
+            addresses=[
+                SiteAddress(host, port, "proxy_protocol" in socket_options[host, port])
+                for host, port in tls_addresses
+                if not host.startswith("unix:")
+            ],
+            certificate_files=[main_file.parent / file for file in certificate_files],
+            block=block,
+            is_default=any({"default_server", "default"} & listens[address] for address in tls_addresses),
+        )
+        sites.append(site)
+    return sites
+
+
+def parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int], set[str]]]:
+    """Yield the host and port of each `listen` except for QUIC, with its options."""
+    implied_options = {"ssl"} if "on" in list_arguments(server.children, "ssl") else set()
+    for directive in server.children:
+        match directive.words:
+            case ["listen", address, *options] if "quic" not in options:
+                host, port = split_host_and_port(address, _DEFAULT_PORT)
+                yield (ANY_IPV4_ADDRESS if host in {"", ANY_ADDRESS} else host, port), {*options, *implied_options}
+
+
+def list_server_names(server: Directive) -> Iterator[str]:
+    """Yield the names and patterns of a `server` block, in lower case."""
+    for name in map(str.lower, list_arguments(server.children, "server_name")):
+        if name.startswith("."):
+            yield name[1:]
+            yield f"*{name}"
+        elif name not in {"", "_"}:
+            yield name

@@ -1,1 +1,0 @@
-"""Command-line interfaces of the server and the agent: Go-style flags, help texts and exit codes."""

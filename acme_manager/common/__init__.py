@@ -1,0 +1,1 @@
+"""The infrastructure that the programs share: configuration, storage, network, logging and helpers."""

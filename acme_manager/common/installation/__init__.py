@@ -1,0 +1,1 @@
+"""The paths, secret files and system commands of an installed server or agent."""

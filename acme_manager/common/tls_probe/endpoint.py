@@ -1,0 +1,113 @@
+"""Probes every address of a monitored endpoint. The server and the agent differ only in their address policy."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from functools import partial
+from ipaddress import ip_address
+from itertools import chain, zip_longest
+
+import trio
+
+from acme_manager.common.net.errors import iter_error_chain
+from acme_manager.common.tls_probe.advice import describe_endpoint_failure
+from acme_manager.common.tls_probe.handshake import fetch_served_certificate, is_ip_address
+from acme_manager.common.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, ProbeTimedOut, TlsUnavailable
+from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.util.concurrency import BurstLimiter, flatten_exception_group, map_concurrently
+from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.endpoints.address_policy import AddressPolicy, IpAddress
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.probe_report import (
+    MAX_ADDRESSES_PER_ENDPOINT,
+    MAX_CHAIN_CHARACTERS,
+    AddressProbeReport,
+    EndpointProbeReport,
+)
+
+MAX_CONCURRENT_PROBES = 32
+_RESOLUTION_TIMEOUT_SECONDS = 15.0
+_HANDSHAKE_TIMEOUT_SECONDS = 15.0  # the management cards of appliances have slow processors
+_ADDRESS_TIMEOUT_SECONDS = 20.0  # includes the greeting before STARTTLS
+_SMTP_GREETING_DELAY_SECONDS = 20.0  # in addition: mail servers delay their greeting to detect spam programs
+_NO_IPV6_ROUTE = (
+    "the checking host has no IPv6 route: have an agent with IPv6 check the endpoint (--agent), or monitor an IPv4 "
+    "address with a server name (--server-name) instead"
+)
+_NO_ROUTE_ERRORS = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
+
+
+class EndpointProber:
+    """Resolves an endpoint's name once, and connects to exactly the addresses that a policy has allowed."""
+
+    def __init__(self) -> None:
+        # Slow name servers must not occupy the threads that all other work shares.
+        self._resolver_threads = trio.CapacityLimiter(2 * MAX_CONCURRENT_PROBES)
+        self._bursts = BurstLimiter()
+
+    async def probe(self, endpoint: MonitoredEndpoint, policy: AddressPolicy) -> EndpointProbeReport:
+        """Return what each address serves. Failures are a part of the report."""
+        if endpoint.starttls not in {"", *STARTTLS_PROTOCOLS}:
+            return EndpointProbeReport(error=f"STARTTLS for '{endpoint.starttls}' needs a newer release")
+        try:
+            with trio.fail_after(_RESOLUTION_TIMEOUT_SECONDS):
+                addresses = _alternate_families(await self.resolve(endpoint.host))
+        except trio.TooSlowError:
+            return EndpointProbeReport(error=f"DNS did not answer within {_RESOLUTION_TIMEOUT_SECONDS:.0f} s")
+        except (OSError, ValueError) as error:
+            return EndpointProbeReport(error=f"the name can't be resolved: {error}")
+        selected = addresses[:MAX_ADDRESSES_PER_ENDPOINT]
+        reports = await map_concurrently(partial(self._probe_address, endpoint, policy), selected)
+        return EndpointProbeReport(addresses=tuple(reports), omitted_addresses=len(addresses) - len(selected))
+
+    async def resolve(self, host: str) -> set[IpAddress]:
+        """Return the IPv4 and IPv6 addresses of a host. Raises OSError and ValueError."""
+        if is_ip_address(host):
+            return {ip_address(host)}
+        address_infos = await trio.to_thread.run_sync(
+            partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM),
+            limiter=self._resolver_threads,
+            abandon_on_cancel=True,
+        )
+        return {ip_address(socket_address[0]) for *_, socket_address in address_infos}
+
+    async def _probe_address(
+        self, endpoint: MonitoredEndpoint, policy: AddressPolicy, address: IpAddress
+    ) -> AddressProbeReport:
+        await self._bursts.wait_for_turn()
+        refusal = policy.explain_refusal(address)
+        if refusal:
+            return AddressProbeReport(error=refusal, skipped=True)
+        target = ProbeTarget(
+            host=str(address), port=endpoint.port, protocol=endpoint.starttls, min_timeout=_HANDSHAKE_TIMEOUT_SECONDS
+        )
+        report = partial(AddressProbeReport, address=target.host)
+        describe_failure = partial(describe_endpoint_failure, target, endpoint.requested_name)
+        timeout = _ADDRESS_TIMEOUT_SECONDS + (_SMTP_GREETING_DELAY_SECONDS if endpoint.starttls == "smtp" else 0)
+        try:
+            with trio.fail_after(timeout):
+                leaf = await fetch_served_certificate(target, endpoint.requested_name)
+        except trio.TooSlowError:
+            return report(error=describe_failure(ProbeTimedOut(f"no answer within {timeout:.0f} s")))
+        except (TlsUnavailable, ProbeInconclusive) as error:
+            if address.version == 6 and _is_missing_route(error):
+                return report(error=_NO_IPV6_ROUTE, skipped=True)
+            return report(error=describe_failure(error))
+        except UNREADABLE_X509:
+            return report(error="the certificate can't be parsed")
+        pem = leaf.pem + leaf.chain_pem
+        if len(pem) > MAX_CHAIN_CHARACTERS:
+            return report(error=f"the chain is larger than {MAX_CHAIN_CHARACTERS // 1024} KiB")
+        return report(chain=pem)
+
+
+def _alternate_families(addresses: set[IpAddress]) -> list[IpAddress]:
+    """Sort the addresses so that any limit leaves addresses of both IP versions."""
+    families = (sorted((address for address in addresses if address.version == version), key=int) for version in (4, 6))
+    return [address for address in chain.from_iterable(zip_longest(*families)) if address is not None]
+
+
+def _is_missing_route(error: BaseException) -> bool:
+    causes = (leaf for cause in iter_error_chain(error) for leaf in flatten_exception_group(cause))
+    return any(isinstance(cause, OSError) and cause.errno in _NO_ROUTE_ERRORS for cause in causes)

@@ -1,0 +1,1 @@
+"""The server, `acme-manager-server`. Start reading at app.py."""

@@ -1,0 +1,239 @@
+"""Searches, adds, checks and removes monitored endpoints for a viewer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import attrs
+
+from acme_manager.common.errors import CertificateNotFound, InvalidRequest, NotFound
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.changes import describe_field_changes, describe_save
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
+from acme_manager.domain.endpoints.status import EndpointStatus, split_monitorable_names
+from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.certificates.details import find_visible_certificate
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.endpoints.validation import (
+    parse_endpoint,
+    require_allowed_address,
+    require_covered_name,
+)
+
+_MAX_PORT = 65535
+
+
+@attrs.frozen(kw_only=True)
+class MonitorCertificateParams:
+    """The body of POST `/api/v1/endpoints/from-certificate`.
+
+    `certificate` is an ID: `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. The other settings apply to all of its endpoints.
+    """
+
+    certificate: str = ""
+    port: int = HTTPS_PORT
+    starttls: str = ""
+    agent: str = ""
+    allow_untrusted: bool = False
+
+
+def find_endpoint(viewer: Viewer, endpoint_id: str) -> EndpointStatus:
+    """Return a visible endpoint. Raises NotAuthenticated and NotFound."""
+    viewer.require_login()
+    return current_services().endpoints.registry.get_status(viewer.read_access, endpoint_id)
+
+
+async def search_endpoints(viewer: Viewer, text: str, owner: str, certificate_key: str) -> list[EndpointStatus]:
+    """Return the visible endpoints that match a search text, and the filters that are not empty."""
+    viewer.require_login()
+    terms = parse_search_terms(text)
+    statuses = await current_services().endpoints.registry.list_statuses(viewer.read_access)
+    return [
+        status
+        async for status in CooperativeIterator(statuses)
+        if owner in {"", status.endpoint.owner}
+        and (not certificate_key or certificate_key in status.certificate_keys)
+        and (not terms or matches_search_terms(terms, _build_search_text(status)))
+    ]
+
+
+def _build_search_text(status: EndpointStatus) -> str:
+    addresses = (result.address for result in status.state.addresses)
+    certificates = (f"{served.names} {served.issuer} {served.serial}" for served in status.state.certificates)
+    return normalize_for_search(" ".join((status.endpoint.qualified_title, *addresses, *certificates)))
+
+
+def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[EndpointStatus]:
+    """Return the visible endpoints of a managed certificate, the worst health first."""
+    registry = current_services().endpoints.registry
+    statuses = () if viewer.public else registry.list_statuses_of_certificate(certificate_key)
+    visible = (status for status in statuses if registry.is_accessible(status.endpoint, viewer.read_access))
+    return sorted(visible, key=lambda status: status.sort_key)
+
+
+def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> CertificateId | None:
+    """Return the ID of a managed certificate if the certificate exists, and the viewer may see it."""
+    is_visible = certificate_key and current_services().certificates.actions.is_visible(
+        viewer.read_access, certificate_key
+    )
+    return CertificateId.from_key(certificate_key) if is_visible else None
+
+
+def can_change_endpoint(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> bool:
+    """Return whether the viewer has a scope for an endpoint that the viewer's restrictions don't exclude."""
+    registry = current_services().endpoints.registry
+    return viewer.has_scope(scope, endpoint.owner) and registry.is_accessible(endpoint, viewer.write_access)
+
+
+async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[EndpointStatus, bool]:
+    """Add an endpoint or replace its settings. Return its status, and whether the endpoint is new.
+
+    Raises AccessDenied, NotFound, InvalidRequest and the errors of `EndpointStore.save`.
+    """
+    services = current_services().endpoints
+    owner = _resolve_owner(viewer, params.owner)
+    certificate_key = _complete_certificate_key(viewer, owner, params.certificate)
+    endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
+    _authorize_save(viewer, endpoint)
+    await services.checker.require_allowed_name([endpoint])
+    if endpoint.certificate:
+        try:
+            certificate = find_certificate(viewer, endpoint.certificate)
+        except CertificateNotFound:
+            certificate = None
+        if certificate is None or certificate.key != endpoint.certificate:
+            raise InvalidRequest("'certificate' is not the ID of a certificate: check the list", "certificate")
+        require_covered_name(endpoint, certificate)
+    previous = (await services.store.save(endpoint.owner, [endpoint])).get(endpoint.key)
+    before = None if previous is None else _get_audit_fields(previous)
+    changes = describe_field_changes(before, _get_audit_fields(endpoint)) or "nothing"
+    current_request().set_audit_detail(describe_save(changes, is_new=previous is None))
+    return find_endpoint(viewer, endpoint.id), previous is None
+
+
+def find_certificate(viewer: Viewer, certificate_key: str) -> Certificate:
+    """Return a visible managed certificate. Raises NotAuthenticated, InvalidRequest and CertificateNotFound."""
+    viewer.require_login()
+    if "/" not in certificate_key:
+        owner = viewer.owner or current_services().access.owners.find_default_owner()
+        if not (owner and certificate_key):
+            raise InvalidRequest("'certificate' must be an ID: OWNER/NAME or OWNER/ISSUER/DOMAIN", "certificate")
+        certificate_key = _complete_certificate_key(viewer, owner, certificate_key)
+    certificate_id = CertificateId.from_key(certificate_key)
+    return current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
+
+
+async def monitor_certificate(
+    viewer: Viewer, params: MonitorCertificateParams
+) -> tuple[Sequence[EndpointStatus], Sequence[str]]:
+    """Save an endpoint for each name of a managed certificate. Return the endpoints, and the skipped names.
+
+    Raises CertificateNotFound and the errors of `save_endpoint`.
+    """
+    validate_field_sizes(params)
+    certificate = find_certificate(viewer, params.certificate)
+    current_request().set_audit_subject(certificate)
+    if not 0 < params.port <= _MAX_PORT:
+        raise InvalidRequest(f"'port' must be a number from 1 to {_MAX_PORT}", "port")
+    hosts, skipped = split_monitorable_names(certificate)
+    if not hosts:
+        raise InvalidRequest(
+            f"{shorten_id(certificate.key)} has only wildcards or SPIFFE IDs: add an endpoint for each host that "
+            "serves the certificate"
+        )
+    endpoints = []
+    async for host in CooperativeIterator(hosts):
+        settings = EndpointParams(
+            owner=certificate.owner,
+            address=format_host_and_port(host, params.port),
+            starttls=params.starttls,
+            agent=params.agent,
+            certificate=certificate.key,
+            allow_untrusted=params.allow_untrusted,
+        )
+        endpoint = parse_endpoint(settings)
+        _authorize_save(viewer, endpoint)
+        endpoints.append(endpoint)
+    await current_services().endpoints.checker.require_allowed_name(endpoints)
+    fields = {"port": str(params.port), "agent": params.agent, "hosts": hosts}
+    current_request().set_audit_detail(describe_field_changes(None, fields))
+    await current_services().endpoints.store.save(certificate.owner, endpoints)
+    return [find_endpoint(viewer, endpoint.id) for endpoint in endpoints], skipped
+
+
+async def check_endpoint(viewer: Viewer, endpoint_id: str) -> EndpointStatus:
+    """Check an endpoint now, or have its agent check it soon. Raises NotFound, AccessDenied and RateLimited."""
+    endpoint = _find_endpoint_to_change(viewer, Scope.UPDATE, endpoint_id)
+    await current_services().endpoints.checker.check_now(endpoint)
+    return find_endpoint(viewer, endpoint_id)
+
+
+async def remove_endpoint(viewer: Viewer, endpoint_id: str) -> None:
+    """Stop monitoring an endpoint. Raises NotFound, AccessDenied and the errors of `EndpointStore`."""
+    endpoint = _find_endpoint_to_change(viewer, Scope.DELETE, endpoint_id)
+    current_request().set_audit_detail(describe_field_changes(None, _get_audit_fields(endpoint)))
+    await current_services().endpoints.store.remove(endpoint)
+
+
+def _find_endpoint_to_change(viewer: Viewer, scope: Scope, endpoint_id: str) -> MonitoredEndpoint:
+    endpoint = find_endpoint(viewer, endpoint_id).endpoint
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
+    _require_permission(viewer, scope, endpoint)
+    return endpoint
+
+
+def _complete_certificate_key(viewer: Viewer, owner: str, text: str) -> str:
+    """Return the ID of the owner's certificate with a name or primary domain. An ID or empty text is unchanged."""
+    if not text or "/" in text:
+        return text
+    issuers = sorted({*current_services().settings.issuers, IMPORTED_ISSUER})
+    ids = [CertificateId(owner, name=text), *(CertificateId(owner, issuer, text) for issuer in issuers)]
+    matches = [match.key for match in filter(None, (find_visible_certificate(viewer, id) for id in ids))]
+    if not matches:
+        raise InvalidRequest("'certificate' is not the name or ID of a certificate: check the list", "certificate")
+    if len(matches) > 1:
+        raise InvalidRequest(f"'certificate' is ambiguous: specify one of {', '.join(matches)}", "certificate")
+    return matches[0]
+
+
+def _resolve_owner(viewer: Viewer, requested_owner: str) -> str:
+    viewer.require_login()
+    owner = requested_owner or viewer.owner or require_default_owner()
+    if not viewer.can_see_owner(owner):
+        raise NotFound(f"the owner does not exist, or is not yours: add the endpoint for '{viewer.owner}'")
+    check_new_owner(owner)
+    return owner
+
+
+def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
+    services = current_services().endpoints
+    saved = services.registry.endpoints.get(endpoint.key)
+    is_edit = saved is not None
+    if saved == endpoint:  # a repeated request, which may have added or edited the endpoint
+        is_edit = viewer.has_scope(Scope.UPDATE, endpoint.owner)
+    _require_permission(viewer, Scope.UPDATE if is_edit else Scope.CREATE, endpoint)
+    require_allowed_address(endpoint, services.checker.address_policy)
+
+
+def _require_permission(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> None:
+    current_services().endpoints.registry.require_access(endpoint, viewer.write_access)
+    viewer.require_scope(scope, endpoint.owner, endpoint.qualified_title)
+
+
+def _get_audit_fields(endpoint: MonitoredEndpoint) -> Mapping[str, str]:
+    return {
+        "address": endpoint.address,
+        "starttls": endpoint.starttls,
+        "certificate": endpoint.certificate,
+        "allow_untrusted": "yes" if endpoint.allow_untrusted else "",
+    }

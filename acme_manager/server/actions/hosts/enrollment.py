@@ -1,0 +1,217 @@
+"""Creates, finds and cancels enrollment tokens, and reports the progress of a host's setup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from ipaddress import ip_address
+from itertools import islice
+from urllib.parse import urlsplit
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from acme_manager.common.build import format_install_command
+from acme_manager.common.errors import NotFound, RateLimited
+from acme_manager.common.tls_probe.handshake import is_ip_address
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.hosts.host_report import (
+    InstalledCertificate,
+)
+from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.http_server.endpoint import build_install_command, current_server_endpoint
+from acme_manager.server.http_server.requests.request import (
+    current_request,
+    current_services,
+    get_throttling_source,
+)
+from acme_manager.server.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
+from acme_manager.server.services.access.invitations import Invitation
+from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER
+
+_MAX_SETUP_STATUSES = 10
+_RERUN_ADVICE = "Fix the problem, then run the same install command again."
+_CHECK_LOG_ADVICE = (
+    "If the status does not change, check the agent's log on the host: `journalctl -u acme-manager-client`"
+)
+_UNKNOWN_HOST_ADVICE = (
+    "If you don't recognise this host, the install command was used without permission: "
+    "remove the host on the Hosts page."
+)
+
+
+class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a host's setup, with advice if the setup is blocked."""
+
+    host: str
+    severity: Severity
+    state: str
+    advice: str = ""
+
+
+class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
+    """A new enrollment token, and the install command that contains it."""
+
+    certificate: Certificate
+    code: InvitationCode
+    command: str
+    expires: datetime
+
+
+async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> Enrollment:
+    """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
+
+    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest, RateLimited.
+    """
+    viewer.require_token_manager(viewer.owner)
+    await current_services().access.freshness.confirm_team(certificate_id.owner, strict=True)
+    certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
+    current_request().set_audit_subject(certificate)
+    current_services().certificates.authorization.authorize_certificate(
+        viewer.get_acting_token(certificate.owner), certificate
+    )
+    creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
+    code, expires = await current_services().access.host_enrollment.create_enrollment_code(certificate, creator)
+    return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
+
+
+def list_install_command_warnings() -> list[str]:
+    """Return the reasons why an install command from the current request may not work on a host."""
+    warnings = []
+    if not current_services().agent_packages.find_newest_files():
+        warnings.append(
+            "The install command works only on hosts that already have the agent. This server does not have the "
+            f"agent's packages: {format_install_command('agent')}"
+        )
+    host = urlsplit(current_server_endpoint().url).hostname or ""
+    if host == "localhost" or (is_ip_address(host) and ip_address(host).is_loopback):
+        warnings.append(
+            f"The install command works only on the server itself, because its address is {host}. For another host, "
+            "log in at an address that the host can reach, or set `ui.external_url` in config.yml."
+        )
+    return warnings
+
+
+async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]:
+    """Return the open install commands that the viewer may see. Raises AdministratorsOnly and storage errors."""
+    if not viewer.is_admin_or_auditor:
+        viewer.require_token_manager(viewer.owner)
+    await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
+    commands = await current_services().access.host_enrollment.commands.list_open_commands()
+    return [command for command in commands if viewer.can_see_owner(command.certificate.owner)]
+
+
+async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
+    """Cancel an install command. Raises AdministratorsOnly, NotFound, Conflict and storage errors."""
+    viewer.require_token_manager(viewer.owner)
+    commands = await list_open_install_commands(viewer)
+    command = next((command for command in commands if command.id == command_id), None)
+    if command is None or not viewer.can_manage_tokens(command.certificate.owner):
+        raise NotFound(
+            "there is no open install command with this ID. If the command was used, and you don't know the host, "
+            "lock out the host on the Hosts page"
+        )
+    request = current_request()
+    request.owner = command.certificate.owner
+    request.set_audit_subject(command.certificate)
+    request.audit_detail = f"created by {command.origin.creator}"
+    await current_services().access.invitations.cancel_invitation(command.id, request.actor_display_name)
+
+
+async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str) -> list[HostSetupStatus]:
+    """Return the progress of a certificate's latest hosts, led by the error that the enrolling host has reported."""
+    waiting_tokens = await _list_tokens_awaiting_certificate(certificate)
+    statuses = list(islice(_iter_host_setup_statuses(certificate, waiting_tokens), _MAX_SETUP_STATUSES))
+    if enrollment_id:
+        host, setup_error = await current_services().access.host_enrollment.get_enrollment_error(enrollment_id)
+        if setup_error:
+            statuses.insert(
+                0, HostSetupStatus(host=host, severity=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)
+            )
+    return statuses
+
+
+async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[Token]:
+    """Return the tokens of the hosts that are enrolled for a certificate, but have not reported the certificate."""
+    services = current_services()
+    reporting_ids = set[str]()
+    async for report, _ in CooperativeIterator(tuple(services.activity.reports.hosts_with_certificate(certificate.id))):
+        reporting_ids.update(token.id for token in services.access.host_enrollment.find_host_tokens(report))
+    return [
+        token
+        async for token in CooperativeIterator(services.access.tokens.list_tokens())
+        if token.username == certificate.owner
+        and token.id not in reporting_ids
+        and token.host
+        and token.granted_access.covers(certificate)
+    ]
+
+
+def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Token]) -> Iterator[HostSetupStatus]:
+    """Yield the status of each host that has the certificate or is about to get it, latest first."""
+    reports = current_services().activity.reports.hosts_with_certificate(certificate.id)
+    for token in waiting_tokens:
+        advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
+        state = "agent installed, fetching the certificate"
+        yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
+    online_reports = (
+        entry for entry in reports if not current_services().activity.reports.is_offline(entry[0], entry[1:])
+    )
+    for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
+        status = _describe_host_setup(report.report.host, installed, certificate)
+        report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
+        if report_age > UNVERIFIED_AFTER:
+            state = f"last seen {format_approximate_duration(report_age.total_seconds())} ago: {status.state}"
+            status = replace(status, severity=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
+        yield status
+
+
+def _describe_host_setup(host: str, installed: InstalledCertificate, certificate: Certificate) -> HostSetupStatus:
+    served = installed.served
+    if installed.fingerprint != certificate.fingerprint:
+        return HostSetupStatus(
+            host=host, severity=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
+        )
+    if served is None:
+        advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
+        return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
+    if served.ok and not installed.lacks_chain:
+        port = installed.check.partition("/")[0].rpartition(":")[2]
+        return HostSetupStatus(host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'}")
+    advice = (
+        "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
+    )
+    return HostSetupStatus(
+        host=host, severity=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
+    )
+
+
+async def find_invitation(invitation_id: str) -> Invitation:
+    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors.
+
+    A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
+    """
+    invitations = current_services().access.invitations
+    source = get_throttling_source()
+    now = trio.current_time()
+    is_repeated = invitations.missing_ids.get(invitation_id)
+    if not is_repeated:
+        wait_seconds = invitations.failed_lookups.compute_wait_seconds(*source, now)
+        if wait_seconds > 0:
+            raise RateLimited(
+                "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the "
+                "code, and try again in a minute",
+                wait_seconds,
+            )
+    try:
+        return await invitations.get_invitation(invitation_id)
+    except NotFound:
+        if not is_repeated:
+            invitations.failed_lookups.record_failed_attempt(*source, now)
+        raise

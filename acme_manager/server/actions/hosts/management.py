@@ -1,0 +1,117 @@
+"""Removes and redeploys hosts for a viewer, and builds the notice about outdated agents."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from acme_manager import __version__
+from acme_manager.common.build import is_older_version
+from acme_manager.common.errors import InvalidRequest, NotFound
+from acme_manager.domain.access.filter import OwnerData
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.http_server.endpoint import build_upgrade_command
+from acme_manager.server.http_server.requests.request import current_request, current_services
+
+
+class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
+    """The agent upgrade notice on the Hosts page. `command` is empty if this server can't offer an upgrade."""
+
+    outdated_hosts: int
+    version: str
+    command: str
+    packages_are_outdated: bool
+
+
+def build_upgrade_advice(outdated_hosts: int) -> AgentUpgradeAdvice:
+    """Return the upgrade notice, for the version of this server's agent packages if the server has any."""
+    offered_version = current_services().agent_packages.get_upgrade_version()
+    command = ""
+    if offered_version:
+        with suppress(InvalidRequest):  # there is no TLS
+            command = build_upgrade_command()
+    return AgentUpgradeAdvice(
+        outdated_hosts=outdated_hosts,
+        version=offered_version or __version__,
+        command=command,
+        packages_are_outdated=is_older_version(offered_version, __version__),
+    )
+
+
+def can_change_hosts(viewer: Viewer, owner: str) -> bool:
+    """Return whether the viewer may change an owner's hosts, which requires access to all of its certificates."""
+    return viewer.has_scope(Scope.UPDATE, owner) and viewer.write_access.covers(OwnerData(owner))
+
+
+async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
+    """Remove one host from the list, or without a `name` all offline hosts. Return how many were removed.
+
+    Raises NotFound, MissingScope, and InvalidRequest if the agent is still active and the viewer is no administrator.
+    """
+    reports = current_services().activity.reports
+    current_request().set_audit_subject(
+        build_owned_subject(ObjectKind.HOST, owner, name) if name else Ref(kind=ObjectKind.HOST, name="silent hosts")
+    )
+    if name and viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
+    host_reports = (
+        reports.reports_of_host(owner, name)
+        if name
+        else list(filter(current_services().catalogue.hosts.can_dismiss_host, reports.offline_hosts()))
+    )
+    host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
+    if not host_reports:
+        raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
+    if not viewer.admin and not all(map(current_services().catalogue.hosts.can_dismiss_host, host_reports)):
+        raise InvalidRequest(
+            f"host '{name}' can't be removed from the list until it is disconnected, has been offline for 7 days, or "
+            "its token has been revoked. An administrator can remove the host at any time",
+            "host",
+        )
+    await current_services().activity.host_records.remove_hosts(host_reports)
+    return len(host_reports)
+
+
+def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
+    """Make the agent redeploy a deployment target's certificates. Raises NotFound, MissingScope."""
+    current_request().set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, name))
+    if viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
+    reports = list(current_services().activity.reports.reports_of_host(owner, name))
+    if not (reports and can_change_hosts(viewer, owner)):
+        raise NotFound(f"there is no destination '{name}' that you may redeploy to: check its name on the Hosts page")
+    destinations = [report for report in reports if report.report.redelivers]
+    if not destinations:
+        raise NotFound(
+            f"'{name}' is not a destination of a running agent, such as an appliance, so it can't be redeployed. "
+            "A host's agent installs new and missing certificates automatically. To deploy a new version, renew the "
+            "certificate"
+        )
+    current_services().activity.reports.request_redelivery(*destinations)
+
+
+def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:
+    """Return the tokens of the machines that report as a host, and the host token with `token_id` if that is given.
+
+    Raises AdministratorsOnly, and NotFound if there is no such token that the viewer may revoke.
+    """
+    viewer.require_token_manager(viewer.owner)
+    tokens = []
+    if token_id:
+        token = current_services().access.tokens.get_token(token_id)
+        if token.host:
+            tokens.append(token)
+    for report in current_services().activity.reports.reports_of_host(owner, host):
+        tokens += current_services().access.host_enrollment.find_host_tokens(report)
+    if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
+        subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
+        raise NotFound(
+            f"{subject} is unknown, or was not enrolled with the install command, so it has no token of its own to "
+            "revoke. Remove a host that was set up manually without revoking tokens. If no other host uses its "
+            "token, revoke that token on the Tokens page"
+        )
+    return tokens

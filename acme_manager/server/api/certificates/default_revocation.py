@@ -1,0 +1,96 @@
+"""Decides whether an update or a deletion revokes the old certificate if the API request omits `revoke`.
+
+With `common.revoke_by_default`, such a request is treated as if it had set `revoke`. The web UI, bulk operations and
+renewals call the services directly, so the setting does not apply to them.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from acme_manager.common.errors import CertificateNotFound, InvalidRequest
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    is_server_certificate,
+)
+from acme_manager.server.http_server.requests.bodies import read_sent_field_names
+from acme_manager.server.http_server.requests.query import list_sent_parameters
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.impact.model import Impact
+from acme_manager.server.services.orders import changes
+
+AUDIT_NOTE = "revocation requested by common.revoke_by_default"
+
+# Earlier releases of the CLI and the agent omit `revoke` while they tell their users that nothing is revoked.
+_EXEMPT_USER_AGENTS = ("acme-manager", "acme-manager-client")
+
+
+async def update_revokes_by_default(caller: Token, params: CertificateParams) -> bool:
+    """Return True if the current request omits `revoke`, and reissues a certificate that the setting applies to.
+
+    Raises the validation errors of the update.
+    """
+    if not _applies_to_caller():
+        return False
+    sent_fields = await read_sent_field_names()
+    if "revoke" in sent_fields:
+        return False
+    certificates = current_services().certificates.actions
+    await certificates.prepare_request(caller, params)
+    requested = certificates.validate_update_params(caller, params)
+    current = certificates.get_for_change(requested.id, caller)
+    waits_for_import = current_services().issuers.is_manual(requested.next_issuer)
+    if waits_for_import or not _applies_to_certificate(current):
+        return False
+    if not changes.fields_requiring_reissue(current, requested, params.move_to):
+        return False
+    _reject_misplaced_revoke(sent_fields)
+    return True
+
+
+async def deletion_revokes_by_default(caller: Token, certificate_id: CertificateId) -> bool:
+    """Return True if the setting applies to a deletion that omits `revoke`. Raises NameNotAllowed."""
+    if not _applies_to_caller():
+        return False
+    certificates = current_services().certificates.actions
+    await certificates.wait_until_current(certificate_id)
+    try:
+        return _applies_to_certificate(certificates.get_for_change(certificate_id, caller))
+    except CertificateNotFound:
+        return False  # a certificate that was deleted earlier stays restorable
+
+
+def warn_about_default_revocation(impact: Impact, certificate: Certificate) -> Impact:
+    """Add a warning to the preview of an update or a deletion, if the caller's request would revoke by default."""
+    if not (_applies_to_caller() and _applies_to_certificate(certificate)):
+        return impact
+    warning = (
+        f"This preview assumes that the request sets 'revoke' to false. Otherwise, deleting or reissuing "
+        f"{certificate.key} revokes the current certificate (common.revoke_by_default)."
+    )
+    return replace(impact, warnings=[*impact.warnings, warning])
+
+
+def _applies_to_caller() -> bool:
+    program = current_request().headers.get("User-Agent", "").partition("/")[0]
+    return current_services().settings.common.revoke_by_default and program not in _EXEMPT_USER_AGENTS
+
+
+def _applies_to_certificate(certificate: Certificate) -> bool:
+    """Return False for a certificate that the server can't revoke, or whose holder does not use the API."""
+    is_imported = current_services().issuers.is_manual(certificate.actual_issuer)
+    return not (is_imported or certificate.acme_account or is_server_certificate(certificate))
+
+
+def _reject_misplaced_revoke(sent_fields: frozenset[str]) -> None:
+    """Raise InvalidRequest for input that updates ignore, but that was probably meant to prevent the revocation."""
+    names = sent_fields.union(name.lower() for name, _ in list_sent_parameters())
+    if any("revok" in name for name in names):
+        raise InvalidRequest(
+            "nothing was changed, because this server revokes the old certificate by default, and 'revoke' is "
+            "misspelled or in the URL: set 'revoke' to true or false in the JSON body",
+            "revoke",
+        )

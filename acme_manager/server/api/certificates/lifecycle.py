@@ -1,0 +1,850 @@
+"""`/api/v1/certificate`: check a request, and request, update, read and delete certificates.
+
+Administrators act for any owner, which they name in the query parameter `owner`. These routes give them no key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+import attrs
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.common.errors import (
+    AccessDenied,
+    ApprovalPending,
+    CertificateNotFound,
+    Conflict,
+    InvalidRequest,
+    NotAuthenticated,
+    OutcomeUnknown,
+    Unavailable,
+)
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit.actions import WITH_DELETION_DETAIL
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    StoredCertificate,
+    stored_certificate_to_json,
+)
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
+from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
+from acme_manager.domain.request_bodies import (
+    ManualRenewalParams,
+    PreflightResult,
+    RenewParams,
+    RestoreParams,
+    RevokeDeletedParams,
+    parse_revocation_reason,
+)
+from acme_manager.domain.text.go_json import append_json_members
+from acme_manager.domain.versions.check import list_version_warnings
+from acme_manager.server.actions.access.owners import check_new_owner
+from acme_manager.server.actions.access.permissions import Viewer, authenticate_api_caller
+from acme_manager.server.actions.certificates.cancellation import cancel_running_order
+from acme_manager.server.actions.certificates.deleted import restore_deleted_certificate
+from acme_manager.server.actions.certificates.duplicates import list_duplicate_warnings
+from acme_manager.server.actions.certificates.listing import (
+    CertificateListQuery,
+    CertificateListRequest,
+    CertificateListResponse,
+    CertificateLookupQuery,
+    encode_certificate_metadata,
+)
+from acme_manager.server.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
+from acme_manager.server.actions.certificates.request_defaults import (
+    complete_request,
+    complete_update,
+    find_order_faults,
+)
+from acme_manager.server.actions.certificates.update_checks import check_update, find_update_faults
+from acme_manager.server.api.access.queued_requests import (
+    QueuedRequestResponse,
+    QueueQuery,
+    parse_queue_purpose,
+    queue_or_refuse,
+)
+from acme_manager.server.api.certificates import default_revocation
+from acme_manager.server.api.certificates.ownership import (
+    OwnerQuery,
+    authorize_and_set_request_owner,
+    parse_certificate_lookup,
+    parse_optional_owner,
+)
+from acme_manager.server.api.certificates.schemas import (
+    CertificateNameQuery,
+    CertificateResponse,
+    CreateCertificateQuery,
+    DeleteCertificateByNameQuery,
+    DeleteCertificateQuery,
+    OrderAttemptListResponse,
+    PreflightCheckResponse,
+    PreflightReportResponse,
+    PreparedRequestResponse,
+)
+from acme_manager.server.api.hosts.agent_exchange import compute_list_version, format_cluster_nodes_header
+from acme_manager.server.http_server.forwarding.forward import runs_on_leader
+from acme_manager.server.http_server.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.server.http_server.requests.bodies import read_json_body, read_sent_field_names
+from acme_manager.server.http_server.requests.query import parse_query
+from acme_manager.server.http_server.requests.request import (
+    build_audit_origin,
+    current_request,
+    current_services,
+    record_certificate_fetch,
+)
+from acme_manager.server.http_server.responses.json import (
+    build_struct_from_attributes,
+    json_response,
+    stream_encoded_json_list,
+)
+from acme_manager.server.services.certificate_store.versions import CertificateVersion
+from acme_manager.server.services.certificates.actions import certificate_id_from_params
+from acme_manager.server.services.impact.model import Impact
+from acme_manager.server.services.impact.updates import analyze_finished_renewal, report_dropped_names
+from acme_manager.server.services.orders.manual import CsrStillPending
+from acme_manager.server.services.preflight.validation import reject_move_outside_update
+
+routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
+
+
+@attrs.frozen(kw_only=True)
+class UpdateCheckParams(CertificateParams):
+    """The body of PUT `/api/v1/certificate`, with three more fields.
+
+    - `choose_challenge`: choose the challenge as the web UI and the CLI do, and check the update with that choice.
+    - `blockers_only`: report only the DNS faults that would make the CA refuse the order, which is faster.
+    - `moved_from`: the current ID of a certificate that will be renamed to `name` before the update.
+    """
+
+    choose_challenge: bool = False
+    blockers_only: bool = False
+    moved_from: str = ""
+
+
+P = TypeVar(
+    "P", UpdateCheckParams, CertificateParams, ManualRenewalParams, RenewParams, RestoreParams, RevokeDeletedParams
+)
+check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
+
+
+@routes.post("")
+@describe_route(
+    {201: CertificateResponse, 202: QueuedRequestResponse},
+    body=CertificateParams,
+    query=CreateCertificateQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 409, 429, 500),
+)
+@runs_on_leader("certificate.request")
+async def create_certificate() -> Response:
+    """Request a certificate.
+
+    Waits until the CA has issued the certificate. Issuance continues if the caller disconnects. Meanwhile, an identical
+    request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
+    `create`. You can omit `issuer` if an administrator has chosen a default issuer.
+    """
+    viewer, caller, params = await _authorize_and_read_new_request()
+    if parse_query(CreateCertificateQuery).refuse_revoked_key:
+        current_services().certificates.actions.reject_revoked_key(params.csr)
+    purpose = parse_queue_purpose()
+    if viewer.admin:
+        check_new_owner(caller.username)
+    try:
+        stored = await current_services().certificates.actions.request(caller, params)
+    except CsrStillPending:
+        current_request().audit_action = None
+        raise
+    except ApprovalPending as pending:
+        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
+    return await _build_write_response(stored, viewer, 201)
+
+
+@routes.put("")
+@describe_route(
+    {200: CertificateResponse, 202: QueuedRequestResponse},
+    body=CertificateParams,
+    query=QueueQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
+)
+@runs_on_leader("certificate.update")
+async def update_certificate() -> Response:
+    """Update a certificate.
+
+    The certificate is reissued if the names, the issuer, the CSR or another part of its content changes. Otherwise only
+    labels and renewal settings are updated. With `revoke`, the old certificate and all its still-valid predecessors are
+    revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
+    has that `ETag`. Requires the scope `update`.
+
+    If the update removes names from a certificate in use, the response has an `impact`, and an alert is raised.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    purpose = parse_queue_purpose()
+    audit_notes = []
+    if await default_revocation.update_revokes_by_default(caller, params):
+        params = attrs.evolve(params, revoke=True)
+        audit_notes.append(default_revocation.AUDIT_NOTE)
+    certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
+    previous = None
+    with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the update reports the error, or waits
+        previous = current_services().certificates.actions.get_metadata(certificate_id)
+    try:
+        updated = await current_services().certificates.actions.update(
+            caller,
+            params,
+            versions=current_request().if_match_versions,
+            on_changes=lambda summary: current_request().set_audit_detail("; ".join([*audit_notes, summary])),
+        )
+    except CsrStillPending:
+        current_request().audit_action = None
+        raise
+    except ApprovalPending as pending:
+        edited = current_services().certificates.actions.get_metadata(certificate_id)
+        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
+    impact = None
+    if previous is not None:
+        names = [updated.certificate.domain, updated.certificate.san]
+        with suppress(Unavailable):  # the update has succeeded
+            impact = await report_dropped_names(current_services().impact, previous, names, caller)
+    earlier_versions = await _list_valid_earlier_versions(updated.certificate)
+    return await _build_write_response(
+        updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true'), impact
+    )
+
+
+@routes.post("/renew")
+@describe_route(
+    {200: CertificateResponse},
+    body=ManualRenewalParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+)
+@runs_on_leader("certificate.renew")
+async def renew_certificate() -> Response:
+    """Renew a certificate now.
+
+    Reissues the certificate with the same settings, and waits for the result. A certificate that was requested with a
+    CSR is renewed with that CSR. Otherwise the server generates a new key, unless the key is reused (`reuse_key`). The
+    old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
+    twice. Requires the scope `update`.
+
+    If the new certificate lacks a name in use, or comes from a CA that clients may not trust, the response has an
+    `impact`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(ManualRenewalParams, Scope.UPDATE)
+    certificates = current_services().certificates.actions
+    versions = current_request().if_match_versions
+    previous = None
+    with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the renewal reports the error, or waits
+        previous = certificates.get_metadata(params.to_certificate_id(caller.username))
+    if viewer.admin:
+        renewed = await certificates.renew_for_administrator(
+            params.to_certificate_id(caller.username), versions=versions, allow_in_use=params.allow_in_use
+        )
+    else:
+        renewed = await certificates.renew_for_caller(
+            caller, params, versions=versions, allow_in_use=params.allow_in_use
+        )
+    impact = None
+    if previous is not None:
+        with suppress(Unavailable):  # the renewal has succeeded
+            impact = await analyze_finished_renewal(current_services().impact, previous, renewed.certificate)
+    return await _build_write_response(renewed, viewer, 200, impact=impact)
+
+
+@routes.post("/pause")
+@describe_route(
+    {204: Nothing}, body=RenewParams, query=OwnerQuery, security=ANY_CALLER, problems=(*WRITE_PROBLEMS, 403, 404, 412)
+)
+@runs_on_leader("certificate.pause")
+async def pause_renewal() -> Response:
+    """Pause the automatic renewal of a certificate.
+
+    Sets `renewal_paused`, which edits and manual renewals keep. A revoked certificate is still replaced, and key
+    replacements and bulk operations still apply. Requires the scope `update`.
+    """
+    return await _set_renewal_paused(paused=True)
+
+
+@routes.post("/resume")
+@describe_route(
+    {204: Nothing}, body=RenewParams, query=OwnerQuery, security=ANY_CALLER, problems=(*WRITE_PROBLEMS, 403, 404, 412)
+)
+@runs_on_leader("certificate.resume")
+async def resume_renewal() -> Response:
+    """Resume the automatic renewal of a certificate.
+
+    A renewal that is due starts at once. Requires the scope `update`.
+    """
+    return await _set_renewal_paused(paused=False)
+
+
+async def _set_renewal_paused(*, paused: bool) -> Response:
+    viewer = authenticate_api_caller()
+    params = await read_json_body(RenewParams, strict=True)
+    _set_request_certificate_names(params.issuer, params.domain, params.name, include_empty=False)
+    owner = authorize_and_set_request_owner(viewer, Scope.UPDATE)
+    await current_services().certificates.actions.set_renewal_paused(
+        None if viewer.admin else viewer.get_acting_token(owner),
+        params.to_certificate_id(owner),
+        paused=paused,
+        versions=current_request().if_match_versions,
+    )
+    return Response(b"", 204)
+
+
+@routes.post("/restore")
+@describe_route(
+    {200: CertificateResponse},
+    body=RestoreParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
+)
+@runs_on_leader("certificate.restore")
+async def restore_certificate() -> Response:
+    """Restore a deleted certificate.
+
+    Restores the private key too, if the server generated the key. The server never had the key of a certificate that
+    was requested with a CSR. A deleted certificate can be restored until the storage cleanup permanently removes it. A
+    revoked certificate can't be restored. Returns 409 if another certificate has taken the ID: send `new_name`.
+    Requires the scope `delete`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RestoreParams, Scope.DELETE)
+    stored = await restore_deleted_certificate(
+        viewer, params.to_certificate_id(caller.username), deletion_id=params.deletion_id, new_name=params.new_name
+    )
+    return await _build_write_response(stored, viewer, 200)
+
+
+@routes.post("/revoke-deleted")
+@describe_route(
+    {204: Nothing},
+    body=RevokeDeletedParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
+    preview="GET /api/v1/certificates/deleted",
+)
+@runs_on_leader("certificate.revoke")
+async def revoke_deleted_certificate() -> Response:
+    """Revoke a deleted certificate.
+
+    Revokes all valid versions of one deleted certificate, which can then not be restored. A certificate that has taken
+    the ID stays valid. Requires the scope `delete`.
+    """
+    _, caller, params = await _authorize_and_read_params(RevokeDeletedParams, Scope.DELETE)
+    if not params.deletion_id:
+        raise InvalidRequest("'deletion_id' is missing: take it from the list of deleted certificates", "deletion_id")
+    revoked = await current_services().certificates.deletion.revoke_deleted(
+        params.to_certificate_id(caller.username), params.deletion_id, caller, parse_revocation_reason(params.reason)
+    )
+    current_request().set_audit_subject(revoked)
+    return Response(b"", 204)
+
+
+@routes.post("/revoke-earlier")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.revoke")
+async def revoke_earlier_versions() -> Response:
+    """Revoke the earlier versions of a certificate.
+
+    Revokes the still-valid certificates that renewals and updates have replaced, with the reason `superseded`. The
+    current certificate stays valid. The response header `Still-Valid`, if present, counts the versions that the CA has
+    not revoked yet. The status is 409 if the issuer of such a version was deleted. Requires the scope `update`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    certificate_id = params.to_certificate_id(caller.username)
+    await current_services().certificates.deletion.revoke_replaced_versions(certificate_id, viewer.token)
+    response = Response(b"", 204)
+    remaining_versions = await _list_valid_earlier_versions(
+        current_services().certificates.actions.get_metadata(certificate_id)
+    )
+    failed_versions = [version for version in remaining_versions if version.unrevoked or _is_imported(version)]
+    if failed_versions:
+        notice = _format_still_valid_notice(failed_versions, "earlier version", "")
+        response.headers["Still-Valid"] = notice
+    return response
+
+
+@routes.post("/cancel-order")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+)
+@runs_on_leader("certificate.cancel_order")
+async def cancel_order() -> Response:
+    """Cancel a running order.
+
+    Removes the order's challenge responses. The current version stays, and is still renewed. Returns 409 if no order is
+    running, or if the CA may already be issuing the certificate. Requires the scope `create` for a certificate's first
+    order, and `update` for later orders.
+    """
+    scope = Scope.UPDATE if authenticate_api_caller().has_scope(Scope.UPDATE) else Scope.CREATE
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, scope)
+    await cancel_running_order(viewer, params.to_certificate_id(caller.username))
+    return Response(b"", 204)
+
+
+@routes.post("/dismiss")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
+)
+@runs_on_leader("certificate.dismiss")
+async def dismiss_failed_request() -> Response:
+    """Dismiss a failed request.
+
+    Removes the request's attempts and its alert. Returns 409 if the certificate exists, unless its latest attempt is
+    a failed edit. Requires the scope `create`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.CREATE)
+    certificate_id = params.to_certificate_id(caller.username)
+    await current_services().certificates.deletion.dismiss_failed_request(certificate_id, viewer.write_access)
+    return Response(b"", 204)
+
+
+@routes.get("/metadata")
+@describe_route(
+    {200: CertificateListResponse}, query=CertificateListQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
+)
+async def list_certificates() -> Response:
+    """List certificates.
+
+    Returns the metadata, without PEM data, of the certificates that the token can see. `renewal` says when and why each
+    certificate will be renewed. With both `issuer` and `domain`, the request looks up one certificate, and returns 404
+    if it does not exist. `versions=true` adds each certificate's stored history in `versions`, for at most 100
+    certificates per request. The admin API key sees the certificates of all owners, unless `owner` is set.
+
+    The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of
+    other pages (RFC 8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a
+    certificate. If you sort by a field that changes on renewal, such as the expiry date, a certificate that is renewed
+    while you are paging can be missing from the results.
+
+    The header `Cluster-Nodes` lists the URLs of all nodes. This header is empty if the server is behind a proxy, or if
+    `ui.external_url` is set. A token's request without query parameters also gets the header `List-Version`: see
+    GET `/api/v1/events`.
+    """
+    viewer = authenticate_api_caller()  # an agent that only reports discovered certificates needs its empty list
+    owner = parse_optional_owner(viewer)
+    access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
+    parameters = parse_query(CertificateListQuery)
+    query = CertificateListRequest(parameters)
+    list_version = await compute_list_version(access, parameters)
+    page = await query.select_page(current_services().certificates.actions, access)
+    lines = encode_certificate_metadata(page.certificates, access)
+    if query.versions:
+        versions = await current_services().certificates.actions.list_versions_of_many(
+            [certificate.id for certificate in page.certificates]
+        )
+        lines = (
+            append_json_members(line, {"versions": history}) for line, history in zip(lines, versions, strict=True)
+        )
+    response = stream_encoded_json_list(lines)
+    response.headers["X-Total-Count"] = str(page.total)
+    response.headers["Cluster-Nodes"] = format_cluster_nodes_header()
+    if list_version and list_version == await compute_list_version(access, parameters):  # no change in between
+        response.headers[LIST_VERSION_HEADER] = list_version
+    links = query.format_link_header(page)
+    if links:
+        response.headers["Link"] = links
+    return response
+
+
+@routes.get("/attempts")
+@describe_route(
+    {200: OrderAttemptListResponse},
+    query=CertificateLookupQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 503),
+)
+async def list_attempts() -> Response:
+    """Show the order history of a certificate.
+
+    Specify `issuer` and `domain`, or `name`. Returns up to three of the most recent attempts to order the certificate
+    within the last two weeks, newest first. An attempt in progress is included. Requires the scope `read`.
+    """
+    query = parse_query(CertificateLookupQuery)
+    _set_request_certificate_names(query.issuer, query.domain, query.name)
+    viewer = authenticate_api_caller()
+    certificate_id = parse_certificate_lookup(authorize_and_set_request_owner(viewer, Scope.READ))
+    return json_response(current_services().certificates.actions.get_attempts(certificate_id, viewer.read_access))
+
+
+@routes.get("/<issuer>/<domain>")
+@describe_route(
+    {200: CertificateResponse}, query=CertificateNameQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 500, 503)
+)
+async def read_certificate(issuer: str, domain: str) -> Response:
+    """Read a certificate by issuer and domain.
+
+    If the query parameter `name` is set, the certificate is looked up by that name instead. Requires the scope `read`.
+    """
+    return await _read_certificate_response(issuer, domain, parse_query(CertificateNameQuery).name)
+
+
+@routes.get("/<name>")
+@describe_route(
+    {200: CertificateResponse}, query=OwnerQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 500, 503)
+)
+async def read_named_certificate(name: str) -> Response:
+    """Read a certificate by name.
+
+    Requires the scope `read`.
+    """
+    return await _read_certificate_response("", "", name)
+
+
+@routes.delete("/<issuer>/<domain>")
+@describe_route(
+    {204: Nothing},
+    query=DeleteCertificateByNameQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.delete")
+async def delete_certificate(issuer: str, domain: str) -> Response:
+    """Delete a certificate by issuer and domain.
+
+    If the query parameter `name` is set, the certificate is looked up by that name instead. With `revoke=true`, the
+    certificate and its still-valid predecessors (from earlier renewals) are revoked first, with the optional revocation
+    `reason`. The response header `Still-Valid`, if present, counts the certificates among these that were not revoked
+    and have not expired. Requires the scope `delete`.
+    """
+    return await _handle_certificate_deletion(issuer, domain, parse_query(CertificateNameQuery).name)
+
+
+@routes.delete("/<name>")
+@describe_route(
+    {204: Nothing},
+    query=DeleteCertificateQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.delete")
+async def delete_named_certificate(name: str) -> Response:
+    """Delete a certificate by name.
+
+    With `revoke=true`, the certificate and its still-valid predecessors (from earlier renewals) are revoked first, with
+    the optional revocation `reason`. The response header `Still-Valid`, if present, counts the certificates among these
+    that were not revoked and have not expired. Requires the scope `delete`.
+    """
+    return await _handle_certificate_deletion("", "", name)
+
+
+async def _read_certificate_response(issuer: str, domain: str, name: str) -> Response:
+    _set_request_certificate_names(issuer, domain, name)
+    viewer = authenticate_api_caller()
+    owner = authorize_and_set_request_owner(viewer, Scope.READ)
+    stored = await current_services().certificates.actions.get(
+        CertificateId(owner, issuer, domain, name), viewer.read_access
+    )
+    stored = await _authorize_private_key(stored, viewer)
+    record_certificate_fetch(stored.certificate.id, by=current_request().actor)
+    return _build_json_response(stored, 200)
+
+
+async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
+    _set_request_certificate_names(issuer, domain, name)
+    with suppress(InvalidRequest):  # reported after the authentication
+        if parse_query(DeleteCertificateQuery).revoke:
+            current_request().audit_action = "certificate.revoke"
+            current_request().set_audit_detail(WITH_DELETION_DETAIL)
+    viewer = authenticate_api_caller()
+    caller = viewer.get_acting_token(authorize_and_set_request_owner(viewer, Scope.DELETE))
+    query = parse_query(DeleteCertificateQuery)
+    id = CertificateId(caller.username, issuer, domain, name)
+    revoke = bool(query.revoke)
+    if query.revoke is None and await default_revocation.deletion_revokes_by_default(caller, id):
+        revoke = True
+        current_request().audit_action = "certificate.revoke"
+        current_request().set_audit_detail(f"{WITH_DELETION_DETAIL}; {default_revocation.AUDIT_NOTE}")
+    reason = parse_revocation_reason(query.reason)
+    if reason is not None and not revoke:
+        raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
+    certificates = current_services().certificates.actions
+    versions_before: Sequence[CertificateVersion] = ()
+    if not revoke:
+        await certificates.wait_until_current(id)
+        with suppress(CertificateNotFound):  # the deletion reports the reason
+            current = certificates.get_metadata(id, viewer.read_access)
+            _reject_pruning_of_imported_certificate(current)
+            versions_before = await certificates.list_valid_versions(current.id)  # deleting hides the newest version
+    await current_services().certificates.deletion.delete(
+        id,
+        revoke=revoke,
+        reason=reason,
+        versions=current_request().if_match_versions,
+        caller=caller,
+        actor=current_request().actor,
+        purpose=current_request().purpose,
+    )
+    response = Response(b"", 204)
+    remaining_versions = versions_before or await certificates.list_valid_versions(id)
+    notice = _format_still_valid_notice(remaining_versions, "version", "revoke=true")
+    if notice:
+        response.headers["Still-Valid"] = notice
+    return response
+
+
+def _reject_pruning_of_imported_certificate(certificate: Certificate) -> None:
+    """Raise Conflict for `apply --prune` of a CLI that predates imports, and takes them for undeclared certificates.
+
+    In all builds of version 0.1.0, only `apply` sends a deletion with If-Match.
+    """
+    request = current_request()
+    program_and_version = request.headers.get("User-Agent", "").partition("+")[0]
+    is_pruning = program_and_version == "acme-manager/0.1.0" and "If-Match" in request.headers
+    if is_pruning and certificate.imported:
+        raise Conflict(f"{certificate.key} is imported, so 'apply --prune' must not delete it: upgrade acme-manager")
+
+
+async def _list_valid_earlier_versions(certificate: Certificate) -> list[CertificateVersion]:
+    valid_versions = await current_services().certificates.actions.list_valid_versions(certificate.id)
+    return [version for version in valid_versions if version.fingerprint != certificate.fingerprint]
+
+
+def _is_imported(version: CertificateVersion) -> bool:
+    return current_services().issuers.is_manual(version.issuer)
+
+
+def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str, revoke_option: str) -> str:
+    """Return a sentence about versions that are still valid, and how to revoke them; empty if there are none."""
+    if not versions:
+        return ""
+    subject = f"1 {noun} is" if len(versions) == 1 else f"{len(versions)} {noun}s are"
+    clauses = [f"{subject} still valid at the CA"]
+    revocable = [version for version in versions if not _is_imported(version)]
+    if not all(version.unrevoked for version in revocable):
+        clauses.append(f"the same request with {revoke_option} revokes them")
+    elif revocable:
+        clauses.append("the server keeps retrying the revocation")
+    if len(revocable) < len(versions):
+        clauses.append("this server can't revoke imported versions, so revoke those versions at their CA")
+    return "; ".join(clauses)
+
+
+async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Viewer, Token, P]:
+    """Return the caller, the token with which it acts for the owner, and the request body.
+
+    If the caller lacks the scope, the error names the certificate.
+    """
+    viewer = authenticate_api_caller()
+    params = await read_json_body(params_class)
+    _set_request_certificate_names(
+        params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
+    )
+    return viewer, viewer.get_acting_token(authorize_and_set_request_owner(viewer, scope)), params
+
+
+async def _authorize_and_read_new_request() -> tuple[Viewer, Token, CertificateParams]:
+    """Like `_authorize_and_read_params`, but a request without an issuer gets the default issuer, if there is one.
+
+    An unknown field may be a misspelled `issuer`, and must not send internal names to a public CA.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    default_issuer = current_services().settings.chosen_default_issuer
+    if (
+        default_issuer
+        and "issuer" not in await read_sent_field_names()
+        and not (params.issuer or current_request().ignored_fields)
+    ):
+        params = attrs.evolve(params, issuer=default_issuer)
+        _set_request_certificate_names(params.issuer, params.domain, params.name)
+    return viewer, caller, params
+
+
+def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:
+    by_name = {"name": name}
+    current_request().certificate_names = (
+        {"issuer": issuer, "domain": domain, **by_name} if issuer or include_empty else by_name
+    )
+
+
+async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
+    """Return the certificate, with its private key only for the owner. Raises as `confirm_private_key_access` does."""
+    if not (stored.private_key and gets_key_with_certificate(viewer, stored.certificate.owner)):
+        return attrs.evolve(stored, private_key="")
+    await confirm_private_key_access(viewer, stored.certificate)
+    request = current_request()
+    if request.method != "HEAD":
+        services = current_services()
+        services.certificate_audit.record_key_read(stored, build_audit_origin(request, services))
+    return stored
+
+
+async def _build_write_response(
+    stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = "", impact: Impact | None = None
+) -> Response:
+    """Return the result of a write. A token that has lost its rights during the write gets no private key."""
+    try:
+        stored = await _authorize_private_key(stored, viewer)
+    except (NotAuthenticated, AccessDenied):
+        stored = attrs.evolve(stored, private_key="")
+    except Unavailable as error:
+        raise OutcomeUnknown(
+            f"the certificate was stored, but its private key can't be returned: {error}. Download the certificate "
+            "instead of repeating the request"
+        ) from error
+    warnings = list_version_warnings(stored, current_services().clock.now())
+    return _build_json_response(stored, status, still_valid, impact, warnings)
+
+
+def _build_json_response(
+    stored: StoredCertificate,
+    status: int,
+    still_valid: str = "",
+    impact: Impact | None = None,
+    warnings: Sequence[str] = (),
+) -> Response:
+    notices = {
+        "still_valid": still_valid,
+        "lifetime_notice": describe_shortened_lifetime(stored.certificate),
+        "warnings": warnings,
+        "impact": msgspec.to_builtins(impact),
+    }
+    response = json_response(
+        stored_certificate_to_json(stored) | {name: notice for name, notice in notices.items() if notice}, status
+    )
+    response.set_etag(stored.certificate.version)
+    return response
+
+
+@check_routes.post("/check")
+@describe_route(
+    {200: PreflightReportResponse},
+    body=CertificateParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 408, 413, 500),
+    is_dry_run=True,
+)
+async def check_certificate() -> Response:
+    """Check a certificate request without ordering a certificate (dry run).
+
+    The status is 200 even if checks fail: see `ok` in the response. The node that receives the request runs the checks,
+    and changes nothing. Requires the scope `create`. The checks cover:
+
+    - the request: the names (including likely typos), the CSR, and the token's permissions;
+    - the CA: availability, profiles, and remaining rate limits;
+    - the challenge: the DNS zone of each record and its provider, unresponsive name servers, CAA records, and DNSSEC
+      errors.
+
+    For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
+    zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
+    """
+    _, caller, params = await _authorize_and_read_new_request()
+    reject_move_outside_update(params)
+    findings = await current_services().preflight.check_request(caller, params)
+    for key in filter(None, current_request().ignored_fields.split(", ")):
+        suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))
+        findings.append(
+            PreflightResult(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}")
+        )
+    return _build_check_report(findings)
+
+
+def _build_check_report(
+    findings: Sequence[PreflightResult], dns_challenge: str | msgspec.UnsetType = msgspec.UNSET
+) -> Response:
+    ok = all(finding.ok is not False for finding in findings)
+    return json_response(
+        PreflightReportResponse(ok=ok, findings=_convert_results(findings), dns_challenge=dns_challenge)
+    )
+
+
+@check_routes.post("/update/check")
+@describe_route(
+    {200: PreflightReportResponse},
+    body=UpdateCheckParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 408, 413, 500, 503),
+    is_dry_run=True,
+)
+async def check_certificate_update() -> Response:
+    """Check an update without changing the certificate (dry run).
+
+    Validates the update, and runs the checks of POST `/api/v1/certificate/check` if the update needs an order. The
+    status is 200 even if these checks fail: see `ok` in the response. Requires the scope `update`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
+    actions = current_services().certificates.actions
+    current = None
+    if params.moved_from:
+        current = actions.get_for_change(CertificateId.from_key(params.moved_from), caller)
+    update: CertificateParams = params
+    notes: list[PreflightResult] = []
+    if params.choose_challenge:
+        edited = current or actions.get_for_change(certificate_id_from_params(caller, params), caller)
+        update, notes = await complete_update(viewer, caller, params, edited)
+    choice = update.dns_challenge if notes else msgspec.UNSET
+    if not params.blockers_only:
+        return _build_check_report([*await check_update(caller, update, current), *notes], choice)
+    faults = await find_update_faults(caller, update, current)
+    return json_response(
+        PreflightReportResponse(
+            ok=not faults.blockers,
+            findings=_convert_results(faults.blockers),
+            risks=_convert_results(faults.risks),
+            dns_challenge=choice,
+        )
+    )
+
+
+def _convert_results(results: Sequence[PreflightResult]) -> list[PreflightCheckResponse]:
+    return [build_struct_from_attributes(PreflightCheckResponse, result) for result in results]
+
+
+@check_routes.post("/prepare")
+@describe_route(
+    {200: PreparedRequestResponse},
+    body=CertificateParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 408, 413, 500, 503),
+    is_dry_run=True,
+)
+async def prepare_certificate_request() -> Response:
+    """Choose the issuer and the challenge of a request, as the web UI and the CLI do.
+
+    Changes nothing: send the chosen values with the request. Requires the scope `create`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    reject_move_outside_update(params)
+    params, notes = await complete_request(viewer, caller, params)
+    faults = await find_order_faults(caller, params)
+    return json_response(
+        PreparedRequestResponse(
+            issuer=params.issuer,
+            dns_challenge=params.dns_challenge,
+            notes=[note.detail for note in notes],
+            warnings=await list_duplicate_warnings(viewer, caller, params),
+            blockers=_convert_results(faults.blockers),
+            risks=_convert_results(faults.risks),
+        )
+    )

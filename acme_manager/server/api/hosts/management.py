@@ -1,0 +1,425 @@
+"""`/api/v1/hosts` and `/api/v1/enrollments`: list, add and remove hosts. The routes for agents are in agents.py."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+from quart import Blueprint, Response
+
+from acme_manager.common.build import is_older_version
+from acme_manager.common.errors import NotFound
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.hosts.host_report import UnmanagedCertificate
+from acme_manager.domain.request_bodies import RenewParams
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.server.actions.access.permissions import Viewer, require_viewer
+from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
+from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
+from acme_manager.server.actions.hosts.enrollment import (
+    cancel_install_command,
+    create_enrollment,
+    list_host_setup_statuses,
+    list_install_command_warnings,
+    list_open_install_commands,
+)
+from acme_manager.server.actions.hosts.management import (
+    build_upgrade_advice,
+    dismiss_hosts,
+    find_enrolled_machines,
+    request_redeployment,
+)
+from acme_manager.server.actions.schemas import (
+    SEVERITY_LEVELS,
+    CertificateReference,
+    DeploymentResponse,
+    DisplayStatusResponse,
+    SeverityLevel,
+    build_certificate_reference,
+    build_deployment_response,
+    build_display_status,
+)
+from acme_manager.server.api.certificates.ownership import OwnerQuery, parse_certificate_lookup, parse_owner
+from acme_manager.server.http_server.endpoint import make_command_unattended
+from acme_manager.server.http_server.forwarding.forward import runs_on_leader
+from acme_manager.server.http_server.middleware import with_audit_action
+from acme_manager.server.http_server.openapi import ANY_CALLER, API_KEY_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.server.http_server.requests.auth import describe_admin_route, require_api_key
+from acme_manager.server.http_server.requests.bodies import read_json_body
+from acme_manager.server.http_server.requests.query import SearchParameter, describe_choices, parse_query
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.responses.json import json_response
+from acme_manager.server.http_server.responses.paging import NestedPageQuery, PageQuery, Pager, paginate_as_json
+from acme_manager.server.services.access.install_commands import OpenInstallCommand
+from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
+from acme_manager.server.services.hosts.status.queries import HostQuery
+from acme_manager.server.services.hosts.status.summary import describe_host
+
+routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
+enrollment_routes = Blueprint("enrollments", __name__, url_prefix="/api/v1/enrollments")
+
+_ACTION_PROBLEMS = (400, 401, 403, 404, 503, 504)
+
+
+class HostCrlResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The CRL of an issuer that is installed on a host. An expired CRL makes the host reject all clients."""
+
+    issuer: str
+    expires_at: str
+    expiring: bool
+    expired: bool
+
+
+class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A host, according to the last report of its agent. Times are in RFC 3339.
+
+    - `remedy`: the recommended action for the most urgent problem.
+    - `disconnected_at`: since when the agent counts as disconnected; otherwise null. `status` is then not `ok`.
+    - `duplicate`: true if several machines report under this name.
+    - `removable`: true if the owner can remove the host, because it no longer reports. Administrators always can.
+    - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
+    - `token_ids`: the tokens with which the host reports.
+    - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
+    - `manual_steps`: the work that the agent has left for an administrator.
+    """
+
+    owner: str
+    name: str
+    status: HostState
+    display_status: DisplayStatusResponse
+    severity: SeverityLevel
+    remedy: str
+    agent_version: str
+    agent_outdated: bool
+    reported_at: str
+    disconnected_at: str | None
+    duplicate: bool
+    removable: bool
+    can_redeploy: bool
+    token_ids: list[str]
+    deployment_count: int
+    deployments: list[DeploymentResponse]
+    unmanaged_certificates: list[UnmanagedCertificate]
+    manual_steps: list[str]
+    crls: list[HostCrlResponse]
+
+
+class HostListQuery(NestedPageQuery, frozen=True, kw_only=True):
+    """The query string of GET `/api/v1/hosts`."""
+
+    q: SearchParameter = ""
+    status: Annotated[str, describe_choices("Only hosts with this status", HostState)] = ""
+    owner: Annotated[str, Meta(description="Only the hosts of this owner")] = ""
+    certificate: Annotated[str, Meta(description="Only the hosts that have the certificate with this `id`")] = ""
+
+
+class HostRemovalQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of DELETE `/api/v1/hosts/{owner}/{name}`."""
+
+    revoke_tokens: Annotated[bool, Meta(description="Revoke the tokens that the host got at its enrollment")] = False
+
+
+class HostCountResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of hosts that a request has affected."""
+
+    hosts: int
+
+
+class UnreportedHostResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A host that was enrolled, but has never sent a report."""
+
+    owner: str
+    name: str
+    token_id: str
+
+
+class AgentUpgradeResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The agent `version` that this server offers, and the `command` that upgrades a host to it.
+
+    `command` is empty if the server has no agent packages, or no TLS. `packages_outdated` is true if the packages are
+    older than the server.
+    """
+
+    version: str
+    command: str
+    outdated_hosts: int
+    packages_outdated: bool
+
+
+class EnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An enrollment token, and the commands that contain it. The token works once, until `expires_at`.
+
+    `unattended_command` is for automation: it asks no questions, and waits for the network. `warnings` say why the
+    commands may not work on a host.
+    """
+
+    id: str
+    certificate: CertificateReference
+    enrollment_token: str
+    install_command: str
+    unattended_command: str
+    expires_at: str
+    warnings: list[str]
+
+
+class EnrollmentProgressQuery(CertificateLookupQuery, frozen=True, kw_only=True):
+    """The query string of GET `/api/v1/enrollments/progress`."""
+
+    id: Annotated[str, Meta(description="The `id` of an enrollment, to include an error that its host reported")] = ""
+
+
+class HostSetupResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a host's setup. The severity is `ok` once the host serves the certificate."""
+
+    host: str
+    severity: SeverityLevel
+    state: str
+    remedy: str
+
+
+@routes.get("")
+@describe_route({200: list[HostResponse]}, query=HostListQuery, security=ANY_CALLER, problems=(400, 401, 403, 503))
+async def search_hosts() -> Response:
+    """List hosts.
+
+    Hosts that need attention come first. A token sees the hosts that have one of the token's certificates. `q` also
+    finds status labels, and `outdated agent`.
+    """
+    viewer = await require_viewer()
+    query = parse_query(HostListQuery)
+    pager = Pager()
+    host_query = HostQuery(
+        q=query.q,
+        status=HostState(query.status) if query.status else None,
+        owner=query.owner,
+        certificate=query.certificate,
+        offset=pager.request.offset,
+        limit=pager.request.limit,
+        after=pager.request.after,
+    )
+    result = await current_services().catalogue.hosts.query_hosts(viewer.read_access, host_query)
+    newest_agent_version = current_services().catalogue.hosts.read_newest_agent_version()
+    return pager.build_response(
+        result, (_convert_host(host, newest_agent_version, query.nested_limit or None) for host in result.hosts)
+    )
+
+
+@routes.get("/<owner>/<name>")
+@describe_route({200: HostResponse}, security=ANY_CALLER, problems=(401, 403, 404, 503))
+async def get_host(owner: str, name: str) -> Response:
+    """Show a host and its certificates."""
+    viewer = await require_viewer()
+    host = current_services().catalogue.hosts.get_host(viewer.read_access, owner, name)
+    if host is None:
+        raise NotFound(f"'{owner}' has no host '{name}' that you may see: GET /api/v1/hosts lists the hosts")
+    return json_response(_convert_host(host, current_services().catalogue.hosts.read_newest_agent_version()))
+
+
+@routes.delete("/<owner>/<name>")
+@describe_route(
+    {204: Nothing},
+    query=HostRemovalQuery,
+    security=ANY_CALLER,
+    problems=_ACTION_PROBLEMS,
+    preview="GET /api/v1/hosts/{owner}/{name}",
+)
+@runs_on_leader("host.dismiss")
+async def remove_host(owner: str, name: str) -> Response:
+    """Remove a host.
+
+    The admin API key can remove a host at any time. If the agent still runs, the host reappears within an hour. A token
+    needs the scope `update` and access to all certificates of its owner, and the host must be `removable`:
+    disconnected, offline for seven days, or without a valid token.
+
+    `revoke_tokens=true` requires the admin API key, and works for hosts that were enrolled with the install command.
+    The host's certificates stay valid: use `/api/v1/hosts/lock-out` for a compromised host.
+    """
+    viewer = await require_viewer()
+    request = current_request()
+    if parse_query(HostRemovalQuery).revoke_tokens:
+        await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name), dismiss_hosts=True)
+        request.audit_action = None  # each revoked token has its own audit entry
+    else:
+        await dismiss_hosts(viewer, owner, name)
+    return Response(b"", 204)
+
+
+@routes.post("/dismiss-offline")
+@describe_route(
+    {200: HostCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS, preview="GET /api/v1/hosts?status=offline"
+)
+@runs_on_leader("host.dismiss")
+async def remove_offline_hosts() -> Response:
+    """Remove all offline hosts from the list.
+
+    A token needs the scope `update`, and access to all certificates of its owner. Returns 404 if no host is offline.
+    """
+    return json_response(HostCountResponse(hosts=await dismiss_hosts(await require_viewer())))
+
+
+@routes.post("/<owner>/<name>/redeploy")
+@describe_route({202: Nothing}, security=ANY_CALLER, problems=_ACTION_PROBLEMS)
+@runs_on_leader("host.redeliver")
+async def redeploy_host(owner: str, name: str) -> Response:
+    """Deploy the certificates of a destination again.
+
+    The destination's agent retries immediately. A token needs the scope `update`, and access to all certificates of its
+    owner.
+    """
+    request_redeployment(await require_viewer(), owner, name)
+    return Response(b"", 202)
+
+
+@routes.get("/unreported")
+@describe_admin_route({200: list[UnreportedHostResponse]}, query=PageQuery, problems=(400, 401, 503))
+async def list_unreported_hosts() -> Response:
+    """List the enrolled hosts that have never reported.
+
+    If you don't recognize a host, its enrollment token may have been stolen: revoke the host's token.
+    """
+    return await paginate_as_json(
+        lambda: current_services().access.host_enrollment.find_tokens_without_reports(
+            current_services().activity.reports
+        ),
+        lambda token: (token.id,),
+        lambda token: UnreportedHostResponse(owner=token.username, name=token.host, token_id=token.id),
+    )
+
+
+@routes.get("/upgrade")
+@describe_route({200: AgentUpgradeResponse}, security=ANY_CALLER, problems=(401, 403, 503))
+async def show_agent_upgrade() -> Response:
+    """Show how many agents are outdated, and the command that upgrades an agent."""
+    viewer = await require_viewer()
+    totals = await current_services().catalogue.hosts.count_hosts(viewer.read_access)
+    advice = build_upgrade_advice(totals.outdated_agents)
+    upgrade = AgentUpgradeResponse(
+        version=advice.version,
+        command=advice.command,
+        outdated_hosts=advice.outdated_hosts,
+        packages_outdated=advice.packages_are_outdated,
+    )
+    return json_response(upgrade)
+
+
+@enrollment_routes.post("")
+@with_audit_action("host.invite")
+@describe_route(
+    {201: EnrollmentResponse},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=API_KEY_SCHEME,
+    problems=(*WRITE_PROBLEMS, 403, 404),
+)
+async def create_enrollment_token() -> Response:
+    """Create an enrollment token and the install command for a new host.
+
+    The command installs the agent and the certificate on the host that runs it. The server must have the certificate's
+    private key, which the host receives. The command contains the address at which you have reached this server.
+    """
+    viewer = Viewer.from_api_key(require_api_key())
+    params = await read_json_body(RenewParams, strict=True)
+    enrollment = await create_enrollment(viewer, params.to_certificate_id(parse_owner(viewer)))
+    body = EnrollmentResponse(
+        id=enrollment.code.host_id,
+        certificate=build_certificate_reference(enrollment.certificate),
+        enrollment_token=enrollment.code.text,
+        install_command=enrollment.command,
+        unattended_command=make_command_unattended(enrollment.command),
+        expires_at=format_rfc3339(enrollment.expires),
+        warnings=list_install_command_warnings(),
+    )
+    return json_response(body, 201)
+
+
+class OpenEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An install command that can still be used. `certificate_id` is the certificate whose key the command installs."""
+
+    id: str
+    owner: str
+    certificate_id: str
+    origin: CredentialOrigin
+    expires_at: str
+
+
+@enrollment_routes.get("")
+@describe_route({200: list[OpenEnrollmentResponse]}, query=PageQuery, security=API_KEY_SCHEME, problems=(400, 401, 503))
+async def list_open_enrollments() -> Response:
+    """List the install commands that have not been used, cancelled or expired, without their enrollment tokens."""
+
+    def to_response(command: OpenInstallCommand) -> OpenEnrollmentResponse:
+        return OpenEnrollmentResponse(
+            id=command.id,
+            owner=command.certificate.owner,
+            certificate_id=command.certificate.key,
+            origin=command.origin,
+            expires_at=format_rfc3339(command.expires_at),
+        )
+
+    viewer = Viewer.from_api_key(require_api_key())
+    return await paginate_as_json(lambda: list_open_install_commands(viewer), attrgetter("sort_key"), to_response)
+
+
+@enrollment_routes.delete("/<id>")
+@runs_on_leader("host.cancel_invitation")
+@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 503, 504), preview="GET /api/v1/enrollments")
+async def cancel_enrollment(id: str) -> Response:
+    """Cancel an install command, so that no host can use it."""
+    await cancel_install_command(Viewer.from_api_key(require_api_key()), id)
+    return Response(b"", 204)
+
+
+@enrollment_routes.get("/progress")
+@describe_route(
+    {200: list[HostSetupResponse]},
+    query=EnrollmentProgressQuery,
+    security=API_KEY_SCHEME,
+    problems=(400, 401, 404, 503),
+)
+async def show_enrollment_progress() -> Response:
+    """Show the progress of the ten hosts that were last set up with a certificate."""
+    viewer = Viewer.from_api_key(require_api_key())
+    certificate_id = parse_certificate_lookup(parse_owner(viewer))
+    certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
+    statuses = await list_host_setup_statuses(certificate, parse_query(EnrollmentProgressQuery).id)
+    return json_response(
+        [
+            HostSetupResponse(
+                host=status.host, severity=SEVERITY_LEVELS[status.severity], state=status.state, remedy=status.advice
+            )
+            for status in statuses
+        ]
+    )
+
+
+def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: int | None = None) -> HostResponse:
+    return HostResponse(
+        owner=host.owner,
+        name=host.name,
+        status=host.state,
+        display_status=build_display_status(describe_host(host)),
+        severity=SEVERITY_LEVELS[host.severity],
+        remedy=host.next_step,
+        agent_version=host.version,
+        agent_outdated=is_older_version(host.version, newest_agent_version),
+        reported_at=format_rfc3339(host.reported),
+        disconnected_at=format_rfc3339(host.disconnected_at) if host.disconnected_at else None,
+        duplicate=host.doubled,
+        removable=host.gone,
+        can_redeploy=host.redelivers,
+        token_ids=list(host.senders),
+        deployment_count=len(host.certificates),
+        deployments=[
+            build_deployment_response(host.name, deployment) for deployment in host.certificates[:max_deployments]
+        ],
+        unmanaged_certificates=list(host.foreign),
+        manual_steps=list(host.undone),
+        crls=[
+            HostCrlResponse(
+                issuer=crl.issuer, expires_at=format_rfc3339(crl.expires_at), expiring=crl.expiring, expired=crl.expired
+            )
+            for crl in host.crls
+        ],
+    )

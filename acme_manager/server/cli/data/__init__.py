@@ -1,0 +1,1 @@
+"""Commands for the stored data: `backup`, `restore` and `storage`."""

@@ -1,0 +1,1 @@
+"""Commands that create an installation, add nodes to it and rotate its API keys."""

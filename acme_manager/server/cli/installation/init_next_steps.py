@@ -1,0 +1,80 @@
+"""The instructions that `init` prints after it has created an installation."""
+
+from __future__ import annotations
+
+from acme_manager.common.config.address import join_host_port
+from acme_manager.common.installation.files import ServerInstallationPaths
+from acme_manager.common.util.service_manager import is_in_container
+from acme_manager.domain.cluster.server_identity import ServerIdentity
+from acme_manager.server.ring.settings import detect_local_address
+from acme_manager.server.setup.installed_config import load_installed_config
+
+_START_INSTRUCTIONS = """
+Next, start the server on this host:
+
+    {start}
+
+Then open"""
+_RUNNING_NOTICE = "\nThe server is running. Open"
+_NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in with the API key.
+{warning}
+
+{first_step} Its page shows an install command for nginx, Apache, HAProxy or Caddy.
+{secret}
+This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
+
+    {pin}
+
+To build a cluster, run this on this host once the server is running, with the addresses of the other nodes:
+
+    acme-manager-server invite 10.0.0.2 10.0.0.3{flags}"""
+_CONTAINER_START_INSTRUCTIONS = "\nNext, start the server's container with the same volumes. Then open"
+_CONTAINER_NEXT_STEPS_TEMPLATE = """{begin} the container's published port in a browser,
+for example https://localhost:8989, and log in with the API key.
+
+Back up the configuration and its secrets. Without the storage secret, embedded storage can't be decrypted.
+
+    docker cp CONTAINER:{config_dir} acme-manager-config
+
+This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
+
+    {pin}
+"""
+_BACKUP_REMINDER = """
+Back up the storage secret, for example in a password manager. Without it, the stored data can't be decrypted.
+
+    cat {path}
+"""
+_SELF_SIGNED_NOTICE = """\
+The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
+for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}"""
+_CERTIFICATE_PENDING_NOTICE = (
+    "The browser will show a certificate warning until the CA has issued the server's certificate."
+)
+
+
+def format_next_steps(places: ServerInstallationPaths, *, is_running: bool) -> str:
+    """Return the instructions that follow the setup. They depend on whether the server is already running."""
+    config = load_installed_config(places)
+    tls = config.tls
+    if is_in_container():
+        return _CONTAINER_NEXT_STEPS_TEMPLATE.format(
+            begin=_RUNNING_NOTICE if is_running else _CONTAINER_START_INSTRUCTIONS,
+            config_dir=places.config_dir,
+            pin=ServerIdentity(tls.secret).pin,
+        )
+    return _NEXT_STEPS_TEMPLATE.format(
+        begin=_RUNNING_NOTICE if is_running else _START_INSTRUCTIONS.format(start=places.format_start_command()),
+        secret=_BACKUP_REMINDER.format(path=places.storage_secret_file) if config.embedded else "",
+        flags=places.path_flags_suffix,
+        first_step="Request your first certificate there."
+        if config.issuers
+        else "Add an issuer, and request a certificate.",
+        address=join_host_port(
+            next((name for name in tls.names if not name.startswith("*")), detect_local_address()), 8989
+        ),
+        warning=_CERTIFICATE_PENDING_NOTICE
+        if tls.names
+        else _SELF_SIGNED_NOTICE.format(flags=places.path_flags_suffix),
+        pin=ServerIdentity(tls.secret).pin,
+    )

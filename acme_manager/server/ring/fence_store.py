@@ -1,0 +1,103 @@
+"""Reads and writes the cluster's two records in storage: the fence record and the storage identity."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import structlog
+import trio
+
+from acme_manager.common.errors import StaleVersion, Unavailable
+from acme_manager.common.ports.storage import Storage
+from acme_manager.server.ring.election.fence import FenceRecord, fence_from_json, fence_to_json
+from acme_manager.server.ring.election.leases import LeaseConfig
+from acme_manager.server.ring.election.messages import FenceWriteOutcome
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
+
+_log = structlog.get_logger(__name__)
+
+_EXCESSIVE_VERSION_COUNT = 1000  # the leader writes this many versions in 100 minutes
+_VERSION_CHECK_TIMEOUT_SECONDS = 1.0
+_MAX_READ_AGE_SECONDS = 0.25  # safe: a write needs the exact version, and a takeover takes longer to begin
+
+
+class FenceRecordStore:
+    """Stores the fence record, for which all nodes compete, and the identity record, under two keys of a Storage.
+
+    `location` describes the storage for messages. `token_path` is the path of the API tokens in the same storage.
+    `explain_why_not_to_start_empty` returns a message if storage without either record has lost its data. The caller
+    sets timeouts.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        key: str,
+        identity_key: str,
+        location: str = "",
+        token_path: str = "",
+        explain_why_not_to_start_empty: Callable[[], Awaitable[str]] | None = None,
+    ) -> None:
+        self._storage = storage
+        self._key = key
+        self._identity_key = identity_key
+        self.location = location
+        self.token_path = token_path
+        self.explain_why_not_to_start_empty = explain_why_not_to_start_empty
+
+    async def read(self) -> tuple[FenceRecord | None, int]:
+        """Return the fence record and its version. Raises Unavailable, or ValueError if the record is invalid.
+
+        The read proves that the record was current a moment ago and that storage is writable, because a node that can
+        only read must not lead.
+        """
+        stored = await self._storage.get_consistent(self._key, max_age=_MAX_READ_AGE_SECONDS)
+        return (None if stored.value is None else fence_from_json(stored.value)), stored.version
+
+    async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
+        """Replace the fence record if its version is `expected`. Raises Unavailable if the outcome is unknown."""
+        outcome = await self._compare_and_set_record(self._key, fence_to_json(fence), expected)
+        if outcome is FenceWriteOutcome.OK and (expected + 1) % _EXCESSIVE_VERSION_COUNT == 0:
+            with trio.move_on_after(_VERSION_CHECK_TIMEOUT_SECONDS), suppress(Unavailable):
+                version_count = len(await self._storage.list_versions(self._key))
+                if version_count >= _EXCESSIVE_VERSION_COUNT:  # the cost of a write grows with the number of versions
+                    message = (
+                        "Vault keeps too many versions of each secret, which slows down writes; lower max_versions "
+                        "of the KV engine"
+                    )
+                    _log.warning(message, key=self._key, kept=version_count)
+        return outcome
+
+    async def read_identity(self) -> tuple[StorageIdentity | None, int]:
+        """Return the identity record and its version. Raises Unavailable, or ValueError if the record is invalid."""
+        stored = await self._storage.get(self._identity_key)
+        return (None if stored.value is None else identity_from_json(stored.value)), stored.version
+
+    async def write_identity(self, identity: StorageIdentity, expected: int) -> FenceWriteOutcome:
+        """Replace the identity record if its version is `expected`. Raises Unavailable if the outcome is unknown."""
+        return await self._compare_and_set_record(self._identity_key, identity_to_json(identity), expected)
+
+    async def create_identity_if_missing(self, identity: StorageIdentity) -> bool:
+        """Write the identity record if storage has none. Return True if the record was written."""
+        return await self.write_identity(identity, 0) is FenceWriteOutcome.OK
+
+    async def detect_active_leader(self) -> str:
+        """Return the name of a leader that keeps writing the fence record, or an empty string.
+
+        Takes several seconds.
+        """
+        stored = await self._storage.get_consistent(self._key)
+        if stored.value is None or stored.value.get("vacant"):
+            return ""
+        await trio.sleep(LeaseConfig().takeover_quiet_period)
+        unchanged = (await self._storage.get_consistent(self._key)).version == stored.version
+        return "" if unchanged else str(stored.value.get("holder"))
+
+    async def _compare_and_set_record(self, key: str, record: dict[str, Any], expected: int) -> FenceWriteOutcome:
+        try:
+            await self._storage.put(key, record, expected=expected)
+        except StaleVersion:
+            return FenceWriteOutcome.STALE
+        return FenceWriteOutcome.OK

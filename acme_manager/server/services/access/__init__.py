@@ -1,0 +1,5 @@
+"""Controls access to the API and the web UI: tokens, owners, teams, approvals and sessions.
+
+Start with `tokens/service.py`: `Tokens.authenticate` authenticates API clients, and `Tokens.create` shows how a token
+is built. `sessions/service.py` handles web UI logins.
+"""

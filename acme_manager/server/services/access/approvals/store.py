@@ -1,0 +1,286 @@
+"""Stores approval requests, in the current format and in that of earlier releases.
+
+Earlier releases recorded no issuer. Their open requests are `LegacyApprovalEntry` values in the shared map, and their
+approvals are the team's approved names. Both appear here as requests for `ALL_ISSUERS`. Such requests are also written
+in the old format, so approvals keep working while a cluster has nodes of an earlier release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.storage import keys
+from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.relations import NotIndexed, Relation
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.server.services.access.teams.store import TeamStore
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
+
+
+class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An approval request as format 16 shares it, keyed by `<owner>/<name>`.
+
+    Earlier releases ignore `request`, and may drop it.
+    """
+
+    by: str  # the ID of the requester
+    at: int  # when the request last changed, in Unix milliseconds
+    refused_by: str = ""
+    person: str = ""  # the person who created the token `by`
+    request: ApprovalRequest | None = None
+
+
+def _is_expired(request: ApprovalRequest, now: datetime) -> bool:
+    """Return whether a request has expired. An approval for all issuers lives on in the team's approved names."""
+    is_approval = request.status is ApprovalStatus.APPROVED and request.issuer != ALL_ISSUERS
+    return not is_approval and now - from_unix_milliseconds(request.changed_at) >= RETENTION
+
+
+def _choose_later_request(stored: ApprovalRequest, shared: ApprovalRequest) -> ApprovalRequest:
+    """Return the later version. Only pending requests are shared before they are stored."""
+    is_unsaved = shared.status is ApprovalStatus.PENDING and shared.requested_at > stored.changed_at
+    return shared if is_unsaved else stored
+
+
+APPROVALS = Declaration[ApprovalRequest](
+    kind=keys.APPROVAL,
+    title="Approvals",
+    entry_type=ApprovalRequest,
+    layout=RecordPerKey(),
+    sharing=ShareValues("approval/"),
+    retention=Retention(
+        f"Until withdrawn if approved, otherwise {RETENTION.days} days after the last change", _is_expired
+    ),
+    references={
+        Relation.APPROVAL_DECIDED_BY_TEAM: lambda _key, request: request.teams,
+        Relation.APPROVAL_FOR_ISSUER: lambda _key, request: [request.issuer],
+        Relation.APPROVAL_OF_TEAM: lambda _key, request: [request.owner],
+    },
+    writes=Writes.DEFERRED,
+    label=lambda _key, request: f"{request.owner}/{request.issuer}/{request.name}",
+    merge=_choose_later_request,
+)
+LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
+    kind=keys.LEGACY_APPROVALS,
+    title="Approval requests for all issuers",
+    entry_type=LegacyApprovalEntry,
+    layout=GrowingShards(),
+    sharing=ShareValues("asked/"),
+    retention=Retention(
+        f"{RETENTION.days} days after the last change",
+        lambda entry, now: now - from_unix_milliseconds(entry.at) >= RETENTION,
+    ),
+    references=NotIndexed("Only clusters with nodes of format 16 have these records"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
+class ApprovalStore:
+    """Reads and writes approval requests.
+
+    Methods that write raise the errors of `Collection` and `TeamStore.update_team`.
+    """
+
+    def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
+        self._state = deps.state
+        self._teams = teams
+        self._current = deps.collections.open(APPROVALS)
+        self._legacy = deps.collections.open(LEGACY_APPROVALS)
+        self._keys_by_id: dict[str, str] = {}
+
+    def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
+        """Return the other teams that protect a name. The server's own certificates need no approval."""
+        if owner == SERVER_OWNER:
+            return []
+        return [team for team in self._state.team_index.find_protecting_teams(name) if team != owner]
+
+    def get_request(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
+        """Return the request for exactly this issuer, as it was last written."""
+        if issuer == ALL_ISSUERS:
+            return self._read_legacy_request(owner, name)
+        return self._drop_ended_decisions(self._current.table.get(f"{owner}/{derive_approval_id(owner, issuer, name)}"))
+
+    def _drop_ended_decisions(self, request: ApprovalRequest | None) -> ApprovalRequest | None:
+        """Drop the decisions of a predecessor of a team, or for a predecessor of the issuer; None if that is all."""
+        if request is None or not request.decisions:
+            return request
+        identities = self._teams.identities
+        issuer = identities.get(ObjectKind.ISSUER, request.issuer)
+        decisions = tuple(
+            decision
+            for decision in request.decisions
+            if issuer.accepts(decision.uids) and identities.get(ObjectKind.TEAM, decision.team).accepts(decision.uids)
+        )
+        return replace(request, decisions=decisions) if decisions else None
+
+    def list_stored_requests(self, owner: str = "") -> Sequence[ApprovalRequest]:
+        """Return the requests in the current format of an owner, or of all owners, with their ended decisions."""
+        table = self._current.table
+        return list(table.records_of_owner(owner) if owner else table.records())
+
+    def iter_requests(self, owner: str = "") -> Iterator[ApprovalRequest]:
+        """Yield the requests of an owner, or of all owners, in no particular order. The caller may wait in between."""
+        yield from filter(None, map(self._drop_ended_decisions, self.list_stored_requests(owner)))
+        yield from self._iter_requests_without_issuer(owner)
+
+    def find_request_by_id(self, request_id: str, owner: str = "") -> ApprovalRequest | None:
+        """Return the request with an ID, as it was last written. Works only while `watch_requests` is active.
+
+        `owner` shortens the search among the requests in the old format.
+        """
+        if request_id in self._keys_by_id:
+            return self._drop_ended_decisions(self._current.table.get(self._keys_by_id[request_id]))
+        return next(
+            (request for request in self._iter_requests_without_issuer(owner) if request.id == request_id), None
+        )
+
+    def _iter_requests_without_issuer(self, owner: str) -> Iterator[ApprovalRequest]:
+        table = self._legacy.table
+        legacy_keys = set(table.records_of_owner_by_key(owner) if owner else table.keys())
+        approved_names = self._state.team_index.approved_names
+        for team in [owner] if owner else approved_names:
+            legacy_keys.update(f"{team}/{name}" for name in approved_names.get(team, ()))
+        for key in legacy_keys:
+            request = self._read_legacy_request(*key.split("/", 1))
+            if request is not None:
+                yield request
+
+    @contextmanager
+    def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> Iterator[None]:
+        """Call `listener` with the key and value of each existing or changed request in the current format."""
+
+        def index_and_notify(key: str) -> None:
+            request = self._current.table.get(key)
+            request_id = key.rpartition("/")[2]
+            if request is None:
+                self._keys_by_id.pop(request_id, None)
+            else:
+                self._keys_by_id[request_id] = key
+            listener(key, self._drop_ended_decisions(request))
+
+        identities = self._teams.identities.collection.table
+
+        def on_identity_changed(identity_key: str) -> None:
+            identity = identities.get(identity_key)
+            if identity is not None and identity.uid:
+                for key, request in self._current.table.items():
+                    if identity.name == request.issuer or identity.name in request.teams:
+                        index_and_notify(key)
+
+        with (
+            identities.replay_and_watch_changes(on_identity_changed),
+            self._current.table.replay_and_watch_changes(index_and_notify),
+        ):
+            yield
+
+    def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
+        """Yield the requests in the old format, without the approved names that are only in a team's record."""
+        for key in tuple(self._legacy.table.keys()):
+            request = self._read_legacy_request(*key.split("/", 1))
+            if request is not None:
+                yield request
+
+    def put_pending(self, request: ApprovalRequest) -> None:
+        """Share a pending request without waiting for storage. Raises NotLeader, NoQuorum."""
+        if request.issuer == ALL_ISSUERS:
+            self._publish_legacy_request(request)
+            return
+        self._current.put(_build_request_key(request), request)
+        self._remove_legacy_request(request)  # the request with an issuer replaces it
+
+    async def store_decision(self, request: ApprovalRequest, decide: Callable[[], ApprovalRequest]) -> ApprovalRequest:
+        """Bring a request up to date with storage, then store and return the result of `decide`."""
+        if request.issuer == ALL_ISSUERS:
+            decided = decide()
+            await self._store_legacy_decision(decided)
+            return decided
+        return await self._current.edit(_build_request_key(request), lambda _request: decide()) or request
+
+    async def refresh(self, request: ApprovalRequest) -> None:
+        """Bring a request up to date with storage. The two differ after a write whose outcome was unknown."""
+        if request.issuer != ALL_ISSUERS:
+            await self._current.reread(_build_request_key(request))
+
+    async def _store_legacy_decision(self, request: ApprovalRequest) -> None:
+        await self._set_name_approved(request, approved=request.status is ApprovalStatus.APPROVED)
+        if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
+            self._remove_legacy_request(request)
+        else:
+            self._publish_legacy_request(request)
+
+    async def remove(self, request: ApprovalRequest) -> None:
+        """Remove a request. A name in the team's approved names stays there."""
+        if request.issuer == ALL_ISSUERS:
+            self._remove_legacy_request(request)
+        else:
+            await self._current.delete(_build_request_key(request))
+
+    async def remove_requests_of_owner(self, owner: str) -> None:
+        """Remove all requests of an owner."""
+        for request in [*self.list_stored_requests(owner), *self._iter_requests_without_issuer(owner)]:
+            await self.remove(request)
+
+    def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
+        entry = self._legacy.table.get(f"{owner}/{name}")
+        approved = self._state.team_index.is_name_approved(owner, name)
+        if entry is not None and entry.request is not None:
+            was_approved = entry.request.status is ApprovalStatus.APPROVED
+            if was_approved == approved:
+                return entry.request
+            if was_approved:
+                return None  # an administrator has removed the name from the team
+        if entry is None and not approved:
+            return None
+        request = ApprovalRequest(owner=owner, name=name, teams=tuple(self.find_protecting_teams(owner, name)))
+        if entry is not None:
+            applicants = tuple(filter(None, (entry.by, entry.person)))
+            request = replace(request, requested_by=entry.by, requested_at=entry.at, applicants=applicants)
+        if approved:
+            return request.with_decision(request.teams, ApprovalStatus.APPROVED)
+        if entry is not None and entry.refused_by:
+            return request.with_decision(request.teams, ApprovalStatus.DENIED, by=entry.refused_by, at=entry.at)
+        return request
+
+    def _publish_legacy_request(self, request: ApprovalRequest) -> None:
+        entry = LegacyApprovalEntry(
+            by=request.requested_by,
+            at=request.changed_at,
+            refused_by=", ".join(request.list_deciders(ApprovalStatus.DENIED)),
+            person=next((person for person in request.applicants if person != request.requested_by), ""),
+            request=request,
+        )
+        self._legacy.put(f"{request.owner}/{request.name}", entry)
+
+    def _remove_legacy_request(self, request: ApprovalRequest) -> None:
+        key = f"{request.owner}/{request.name}"
+        if self._legacy.table.get(key) is not None:
+            self._legacy.remove(key)
+
+    async def _set_name_approved(self, request: ApprovalRequest, *, approved: bool) -> None:
+        def update_approved_names(team: Team) -> Team:
+            names = [name for name in team.agreed if name != request.name]
+            if approved:
+                names.append(request.name)
+            return attrs.evolve(team, agreed=tuple(names))
+
+        if approved != self._state.team_index.is_name_approved(request.owner, request.name):
+            await self._teams.update_team(request.owner, update_approved_names)
+
+
+def _build_request_key(request: ApprovalRequest) -> str:
+    return f"{request.owner}/{request.id}"

@@ -1,0 +1,415 @@
+"""Enrolls hosts: exchanges a single-use enrollment code for a token that can read one certificate and nothing else.
+
+Enrollment codes are stored like node invitations. In place of the encrypted payload, the record holds the certificate's
+storage key, which is not secret: the token is created only when the code is redeemed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from itertools import islice, takewhile
+from operator import attrgetter
+
+import attrs
+import structlog
+from msgspec.structs import replace
+
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    StaleVersion,
+    StorageDenied,
+    TokenNotFound,
+    Unavailable,
+)
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.common.storage import keys
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
+from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
+from acme_manager.domain.relations import Relation
+from acme_manager.domain.request_bodies import TokenParams
+from acme_manager.server.services.access.install_commands import (
+    InstallCommandCreator,
+    InstallCommands,
+    get_invitation_origin,
+)
+from acme_manager.server.services.access.invitations import Invitation, InvitationStore
+from acme_manager.server.services.access.tokens.installs import find_bound_certificate
+from acme_manager.server.services.access.tokens.service import Tokens, build_token_patterns
+from acme_manager.server.services.audit.change import record_system_change
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.state.state import ClusterState
+
+HOST_RENEWABLE_DAYS = 730
+"""For how long a host may renew its token."""
+_HOST_TOKEN_DAYS = 90
+# Fields of an invitation, which earlier releases did not record:
+_NAMES_FIELD = "names_digest"
+_UID_FIELD = "certificate_uid"
+_ISSUER_FIELD = "certificate_issuer"
+_LEAKED_CODE_ADVICE = (
+    "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
+)
+_MAX_ERROR_CHARACTERS = 500  # of an enrollment error that a host reports
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostEnrollment:
+    """Creates enrollment codes for administrators, and redeems them for `acme-manager-client setup`."""
+
+    invitations: InvitationStore
+    commands: InstallCommands
+    tokens: Tokens
+    state: ClusterState
+
+    async def create_enrollment_code(
+        self, certificate: Certificate, creator: InstallCommandCreator
+    ) -> tuple[InvitationCode, datetime]:
+        """Return a new enrollment code and its expiry time. Raises InvalidRequest, RateLimited and storage errors."""
+        if not is_shareable(certificate):
+            raise InvalidRequest(explain_unshareable(certificate))
+        code = InvitationCode.generate()
+        expires = await self.invitations.create_invitation(
+            code.host_id,
+            certificate.key,
+            creator_fields={
+                **creator.to_record_fields(),
+                _NAMES_FIELD: _digest_names(certificate),
+                _UID_FIELD: certificate.ref.uid,
+                _ISSUER_FIELD: certificate.issuer,
+            },
+        )
+        return code, expires
+
+    def list_installable_certificates(self, access: CertificateAccessFilter, limit: int) -> list[Certificate]:
+        """Return up to `limit` visible certificates that can be installed on a host."""
+        visible = (certificate for _, certificate in self.state.certificates.items() if access.covers(certificate))
+        return sorted(islice(filter(is_shareable, visible), limit), key=attrgetter("key"))
+
+    def count_with_key_on_host(self, access: CertificateAccessFilter) -> int:
+        """Return how many visible certificates of users can't be installed, because the server lacks their keys."""
+        without_key = (
+            certificate
+            for _, certificate in self.state.certificates.items()
+            if not is_shareable(certificate) and certificate.owner != SERVER_OWNER
+        )
+        return sum(map(access.covers, without_key))
+
+    def get_invited_certificate(self, invitation: Invitation) -> Certificate:
+        """Return the certificate that a code is for. Raises Conflict if the code was used, AccessDenied, NotFound."""
+        try:
+            key = invitation.sealed_payload
+        except Conflict as error:
+            if invitation.is_cancelled:
+                raise
+            raise Conflict(f"{error}. {_LEAKED_CODE_ADVICE}") from None
+        self.commands.require_authorized_creator(invitation)
+        certificate = self.state.certificates.get(key)
+        if certificate is None:
+            raise NotFound(
+                f"the certificate '{shorten_id(key)}' was deleted after the install command was created: request the "
+                "certificate again, and then repeat the install command"
+            )
+        if invitation.record.get(_NAMES_FIELD) not in {None, _digest_names(certificate)}:
+            raise Conflict(
+                f"the certificate '{shorten_id(key)}' has other names than when the install command was created: "
+                "create a new install command"
+            )
+        is_successor = invitation.record.get(_UID_FIELD) not in {None, certificate.ref.uid}
+        if is_successor and invitation.record.get(_ISSUER_FIELD) != certificate.issuer:
+            raise Conflict(
+                f"a certificate from another issuer has taken the ID '{shorten_id(key)}' since the install command was "
+                "created: create a new install command"
+            )
+        return certificate
+
+    async def enroll_host(
+        self,
+        invitation: Invitation,
+        host: str,
+        current_token: Token | None,
+        *,
+        by: str,
+        token_hosts: Collection[str] = (),
+    ) -> tuple[Token, str]:
+        """Redeem an enrollment code, and return the host's token and its new bearer value.
+
+        `token_hosts` are the hosts that have reported with `current_token`.
+        The bearer value is empty if the host keeps its `current_token`. Raises Conflict if the code was used or the
+        current token can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
+        """
+        certificate = self.get_invited_certificate(invitation)
+        purpose = build_host_token_purpose(host)
+        by = f"{by}, by '{host}'"
+        if current_token is None:
+            names, issuers = build_token_patterns(certificate)
+            params = TokenParams(
+                username=certificate.owner, purpose=purpose, scope=(Scope.READ,), domains=names, issuers=issuers
+            )
+            token, bearer = await self.tokens.create_token(
+                self.tokens.apply_default_lifetime(params, _HOST_TOKEN_DAYS, HOST_RENEWABLE_DAYS),
+                (certificate.ref,),
+                origin=get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}"),
+                host=host,
+            )
+            try:
+                # Redeem the invitation last, so that the code can be used again after a failure.
+                await self.invitations.redeem_invitation(invitation, by)
+            except AcmeManagerError:
+                await self.tokens.revoke_token(token.id)  # noqa: ASYNC120 nobody has its secret
+                raise
+            return token, bearer
+        if current_token.username != certificate.owner:
+            raise Conflict(
+                f"the certificate is owned by '{certificate.owner}', but this host's agent is enrolled for "
+                f"'{current_token.username}', and an agent can have only one owner. Choose a certificate owned by "
+                f"'{current_token.username}'. To change the host's owner instead, run 'acme-manager host remove HOST "
+                "--revoke-tokens', and repeat the install command. The host then gets no renewals of the previous "
+                "owner's certificates"
+            )
+        is_readable = current_token.read_access.covers(certificate)
+        is_own_token = current_token.host == host
+        gets_binding = (is_own_token or set(token_hosts) == {host}) and self._can_add_binding(current_token)
+        if Scope.READ not in current_token.scope or not (is_readable or is_own_token or gets_binding):
+            raise Conflict(
+                f"the token of this host's agent ({current_token.id}) may not read this certificate, and other hosts "
+                "may use that token. Ask an administrator for a token that can read all certificates of this host "
+                "('acme-manager token create --install ID'), write the token to /etc/acme-manager/token, and run the "
+                "install command again"
+            )
+        await self.invitations.redeem_invitation(invitation, by)
+        if not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate)):
+            self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
+            current_token = await self.tokens.grant_certificate(
+                current_token.id, certificate, get_invitation_origin(invitation)
+            )
+        return current_token, ""
+
+    def _can_add_binding(self, token: Token) -> bool:
+        """Return True if a restricted token can get a read-only binding, which leaves its patterns unchanged."""
+        if token.certificates:
+            return token.has_read_only_bindings
+        is_requesting = not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
+        is_supported = self.tokens.cluster_supports_format(formats.TOKEN_INSTALLS)
+        return is_requesting and is_supported and token.read_access.is_restricted
+
+    async def record_enrollment_error(self, invitation: Invitation, host: str, error: str) -> str:
+        """Store why a host can't use a code yet, for the page that shows the install command.
+
+        Returns the error as displayed: printable characters only, and truncated.
+        """
+        sanitized = "".join(character if character.isprintable() else " " for character in error)[
+            :_MAX_ERROR_CHARACTERS
+        ]
+        await self.invitations.annotate_invitation(invitation, {"host": host, "trouble": sanitized})
+        return sanitized
+
+    async def get_enrollment_error(self, invitation_id: str) -> tuple[str, str]:
+        """Return the host that failed to use a code, and the error.
+
+        Both are empty if no host has failed, or if the code was used.
+        """
+        with suppress(NotFound, Unavailable):  # the rest of the page needs no storage
+            record = (await self.invitations.get_invitation(invitation_id)).record
+            if "sealed" in record and "trouble" in record:
+                return record["host"], record["trouble"]
+        return "", ""
+
+    def find_host_tokens(self, report: HostReport) -> list[Token]:
+        """Return the host tokens of all machines that report under one host name."""
+        named_tokens = self.state.token_index.list_tokens_of_host(report.report.host)
+        candidates = map(self.state.tokens.get, report.senders) if report.senders else named_tokens
+        return [token for token in candidates if token and is_report_from_host_token(report, token)]
+
+    def find_tokens_without_reports(self, reports: HostReportRegistry) -> list[Token]:
+        """Return the host tokens that have sent no report, sorted by ID."""
+        self.state.require_loaded()
+        unreported_ids = self.state.token_index.host_token_ids - reports.sender_ids
+        unreported = list[Token]()
+        for token in filter(None, map(self.state.tokens.get, sorted(unreported_ids))):
+            host = token.host
+            # Earlier releases did not record the senders of reports.
+            if host and all(report.senders for report in reports.reports_of_host(token.username, host)):
+                unreported.append(token)
+        return unreported
+
+
+def _digest_names(certificate: Certificate) -> str:
+    return compute_truncated_sha256(",".join(sorted(map(str, certificate.identifiers))))
+
+
+def build_host_token_purpose(host: str) -> str:
+    """Return the purpose of a host's token."""
+    return f"{HOST_PURPOSE_PREFIX}{host}"
+
+
+def is_report_from_host_token(report: HostReport, token: Token) -> bool:
+    """Return True if a report was sent with this host token.
+
+    Until the report's senders are known, the host name decides.
+    """
+    host = token.host
+    is_sender = token.id in report.senders if report.senders else report.report.host == host
+    return bool(host) and report.owner == token.username and is_sender
+
+
+_log = structlog.get_logger(__name__)
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostTokenBinder:
+    """Binds host tokens to their certificates, where the binding is missing or outdated. Runs on the leader.
+
+    A token that an earlier release created or wrote has only domain names. Names that were added to its certificate
+    since then are not among them, so the certificate's history is searched too.
+    """
+
+    deps: NodeDeps
+    tokens: Tokens
+    audit: AuditLog
+
+    async def bind_legacy_tokens(self) -> dict[str, int]:
+        """Limit each legacy host token to the certificates that it was created for, if they still exist.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
+        unbound_tokens = defaultdict[str, list[Token]](list)  # by owner
+        async for token in CooperativeIterator(self.tokens.list_tokens()):
+            if _is_unbound_host_token(token):
+                unbound_tokens[token.username].append(token)
+        bound_count = 0
+        for owner, tokens in unbound_tokens.items():
+            certificates_by_pattern = defaultdict[str, list[Certificate]](list)  # by the domain pattern in their tokens
+            async for certificate in CooperativeIterator(self.deps.state.certificates.records_of_owner(owner)):
+                certificates_by_pattern[normalize_primary_name(certificate).replace("*", "[*]")].append(certificate)
+            async for token in CooperativeIterator(tokens):
+                candidates = [
+                    certificate for domain in token.domains for certificate in certificates_by_pattern[domain]
+                ]
+                refs = [
+                    candidate.ref
+                    for candidate in candidates
+                    if await self._covers_current_or_past_names(token.write_access, candidate)
+                ]
+                if refs:
+                    with suppress(TokenNotFound, StaleVersion):  # the token is being changed or revoked concurrently
+                        await self._bind_token(token, partial(Token.with_added_certificates, refs=refs))
+                        _log.info(
+                            "a host token from an earlier release now grants access to the listed certificates, "
+                            "instead of to any certificate with the same domain name",
+                            id=token.id,
+                            certificates=[ref.name for ref in refs],
+                        )
+                        bound_count += 1
+        return {"tokens": bound_count}
+
+    async def prepare_for_replacement(self, id: CertificateId) -> None:
+        """Store a certificate's last issuer and names in its bindings, so that these accept a replacement.
+
+        Call this before a deletion, because a revocation destroys the record. An error does not stop the deletion.
+        """
+        certificate = self.deps.state.certificates.get(id.key)
+        if certificate is None or not self.tokens.cluster_supports_format(formats.TOKEN_INSTALLS):
+            return
+        try:
+            await self._change_bound_tokens(certificate.ref.uid, partial(_record_issuer_and_names, certificate))
+        except AcmeManagerError as error:
+            _log.warning(
+                "the tokens that install a deleted certificate could not be updated. If a host does not get the "
+                "certificate's replacement, run a new install command on that host",
+                key=id.key,
+                error=error,
+            )
+
+    async def update_bindings(self, certificate: Certificate) -> None:
+        """Let bindings follow a replacement or a rename, and end them at a transfer.
+
+        Call this before storing a certificate under an unused ID. Raises storage errors, StaleVersion.
+        """
+        for name in (certificate.ref.uid, certificate.key):
+            await self._change_bound_tokens(name, partial(self._follow_certificate, certificate))
+
+    async def _change_bound_tokens(self, uid_or_key: str, change: Callable[[Token], Token]) -> None:
+        bound_tokens = await self.deps.references.find_records(
+            Relation.TOKEN_BOUND_TO_CERTIFICATE, uid_or_key, self.deps.state.tokens
+        )
+        async for token in CooperativeIterator(bound_tokens):
+            with suppress(TokenNotFound):
+                await self._bind_token(token, change)
+
+    def _follow_certificate(self, certificate: Certificate, token: Token) -> Token:
+        """Return a token with the bindings that it has once a certificate is stored under an unused ID."""
+        is_covered = _is_covered_by_copied_patterns(certificate, token)
+        bindings = []
+        for binding in token.bindings:
+            bound = find_bound_certificate(self.deps, binding)
+            if binding.key == certificate.key and bound is None:
+                if is_covered or binding.accepts_replacement(certificate):
+                    bindings.append(replace(binding, uid=certificate.ref.uid))
+                elif certificate.uid or token.has_read_only_bindings:  # before format 28, the ID alone grants access
+                    bindings.append(binding)
+            elif binding.uid != certificate.ref.uid:
+                bindings.append(binding)
+            elif certificate.owner == token.username:
+                former_key = bound.key if bound else binding.key
+                moved = replace(binding, key=certificate.key, former_key=former_key, granted_as=binding.granted_id)
+                bindings.append(moved)
+        return token.with_bindings(bindings) if token.certificates else token
+
+    async def _bind_token(self, token: Token, change: Callable[[Token], Token]) -> None:
+        changed = change(token)
+        if changed != token:
+            detail = " ".join(sorted(binding.key for binding in changed.bindings))
+            with record_system_change(self.audit, "token.bind", token, detail):
+                await self.tokens.change_bindings(token.id, change)
+
+    async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:
+        """Return True if a token's access covers a certificate's current names, or those of an earlier version."""
+        if access.covers(certificate) or not access.covers(replace(certificate, san="")):
+            return access.covers(certificate)
+        key = keys.build_certificate_path(self.deps.certificate_prefix, certificate.id)
+        with suppress(StorageDenied):  # permission to read the history is optional
+            for version in takewhile(
+                lambda entry: not entry.deleted, reversed(await self.deps.storage.list_versions(key))
+            ):
+                value = (await self.deps.storage.get(key, version.version)).value
+                with suppress(ValueError):
+                    if value and access.covers(certificate_from_json(value)):
+                        return True
+        return False
+
+
+def _is_covered_by_copied_patterns(certificate: Certificate, token: Token) -> bool:
+    patterns = CertificateAccessFilter(token.username, token.domains, token.issuers)
+    return token.has_copied_patterns and patterns.covers(certificate)
+
+
+def _record_issuer_and_names(certificate: Certificate, token: Token) -> Token:
+    """Return the token with a binding that accepts a replacement of the certificate as it is now."""
+    bound = token.granted_access.find_binding(certificate)
+    if bound is None or bound.accepts_replacement(certificate) or _is_covered_by_copied_patterns(certificate, token):
+        return token
+    updated = bound.with_issuer_and_names(certificate)
+    return token.with_bindings(updated if binding == bound else binding for binding in token.bindings)
+
+
+def _is_unbound_host_token(token: Token) -> bool:
+    """Return True for an enrolled host's token that has literal names, no wildcard patterns and no certificates."""
+    patterns = "".join(token.domains).replace("[*]", "")
+    return bool(token.host and token.domains and not token.certificates) and not set(patterns) & set("*?[")

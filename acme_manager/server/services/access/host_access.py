@@ -1,0 +1,204 @@
+"""Finds a host's tokens and certificates, and the other hosts that depend on them, from the hosts' reports."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+import attrs
+
+from acme_manager.common.errors import InvalidRequest, NotFound
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.relations import Relation
+from acme_manager.server.services.access.enrollment import HostEnrollment
+from acme_manager.server.services.access.offboarding.access_history import read_access_history
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_MAX_CONCURRENT_READS = 4
+
+
+@attrs.frozen(kw_only=True)
+class HostToken:
+    """A valid token that a host has reported with, and the other hosts that have reported with the same token."""
+
+    token: Token
+    shared_with: Sequence[str]
+
+
+@attrs.frozen(kw_only=True)
+class HostCertificate:
+    """A certificate that a host has, and the other hosts and clients that use the same certificate.
+
+    `is_deleted` is True if the certificate was deleted on the server without a revocation, and is still valid.
+    """
+
+    certificate: Certificate
+    shared_with: Sequence[str]
+    is_deleted: bool
+    deletion_id: str = ""  # set if another certificate has taken the ID
+
+    @property
+    def needs_key_replacement(self) -> bool:
+        """Whether a lock-out replaces its key instead of deleting it: other hosts can't request it again."""
+        return bool(self.shared_with) and not self.certificate.csr and not self.is_deleted
+
+
+@attrs.frozen(kw_only=True)
+class LockOutPlan:
+    """What locking a host out revokes."""
+
+    report: HostReport
+    tokens: Sequence[HostToken]
+    certificates: Sequence[HostCertificate]
+    pending_csrs: Sequence[CertificateId]
+
+    @property
+    def hosts_sharing_tokens(self) -> list[str]:
+        """The other hosts that lose their token too."""
+        return sorted({host for token in self.tokens for host in token.shared_with})
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostAccessInspector:
+    """Looks up the tokens and certificates that a host can access. Read-only, and works on every node."""
+
+    deps: NodeDeps
+    reports: HostReportRegistry
+    enrollment: HostEnrollment
+    revocations: RevocationService
+    audit: AuditLog
+    csrs: PendingCsrStore
+    list_other_users: Callable[[Certificate, HostReport], Awaitable[Sequence[str]]]
+
+    def list_tokens_of_host(self, report: HostReport) -> list[Token]:
+        """Return the valid tokens that a host has reported with."""
+        if report.senders:
+            tokens = [token for token in map(self.deps.state.tokens.get, report.senders) if token is not None]
+        else:  # an earlier release stored the report
+            tokens = self.enrollment.find_host_tokens(report)
+        now = self.deps.clock.now()
+        return [token for token in tokens if token.username == report.owner and not has_token_expired(token, now)]
+
+    def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
+        """Return the valid tokens of a host, each with the other hosts that use the token."""
+        return [
+            HostToken(
+                token=token,
+                shared_with=[host for host in self.list_hosts_using_token(token) if host != report.report.host],
+            )
+            for token in self.list_tokens_of_host(report)
+        ]
+
+    def list_hosts_using_token(self, token: Token) -> list[str]:
+        """Return the names of the hosts that have reported with a token."""
+        return sorted(report.report.host for report in self.reports.list_reports_sent_with_token(token.id))
+
+    async def plan_lock_out(self, owner: str, host: str) -> LockOutPlan:
+        """Return what locking a host out would revoke. Raises NotFound without a report, and storage errors."""
+        self.deps.state.require_loaded()
+        host_reports = self.reports.reports_of_host(owner, host)
+        if not host_reports:
+            raise NotFound(
+                f"'{owner}' has no host '{host}' that has sent a report: check the name on the Hosts page. For a host "
+                "that has never reported, revoke its token, and replace the keys of its certificates"
+            )
+        report = host_reports[0]
+        tokens = self.list_valid_tokens(report)
+        keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
+        keys.update(certificate.key for certificate in await self.reports.find_renamed_certificates(report))
+        # The bindings include certificates that a compromised host omits from its report.
+        bindings = [used.token.granted_access for used in tokens if used.token.host and used.token.certificates]
+        predecessors = await self._list_held_predecessors(report, keys, bindings)
+        for access in bindings:
+            for key in access.lookup_keys:
+                current = self.deps.state.certificates.get(key)
+                if current is None or access.covers(current):
+                    keys.add(key)
+        found = await map_concurrently(
+            self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
+        )
+        certificates = [
+            HostCertificate(
+                certificate=certificate,
+                shared_with=await self.list_other_users(certificate, report),
+                is_deleted=self.deps.state.certificates.get(certificate.key) is None,
+            )
+            for certificate in found
+            if certificate is not None
+        ]
+        certificates += predecessors
+        pending_csrs = await self._list_pending_csrs(report, keys)
+        return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
+
+    async def _list_held_predecessors(
+        self, report: HostReport, reported_keys: set[str], bindings: Sequence[CertificateAccessFilter]
+    ) -> list[HostCertificate]:
+        """Return the valid deleted certificates that a host may have, and whose IDs other certificates have taken."""
+        keys = reported_keys.union(*(access.lookup_keys for access in bindings))
+        serials = {normalize_serial(installed.serial) for installed in report.report.certificates}
+        held = []
+        for current in filter(None, map(self.deps.state.certificates.get, sorted(keys))):
+            for archived in await self.revocations.archiver.archive.find(current.id):
+                deleted = archived.stored.certificate
+                is_valid = archived.expires_at is not None and archived.expires_at > self.deps.clock.now()
+                is_held = serials & archived.serials or any(access.covers(deleted) for access in bindings)
+                if is_valid and is_held and not (deleted.imported or archived.is_version_of(current)):
+                    held.append(
+                        HostCertificate(
+                            certificate=deleted, shared_with=[], is_deleted=True, deletion_id=archived.deletion_id
+                        )
+                    )
+        return held
+
+    async def _list_pending_csrs(self, report: HostReport, certificate_keys: set[str]) -> list[CertificateId]:
+        """Return the IDs of the pending CSRs whose keys the host may have.
+
+        A host doesn't report a certificate before its first import, so only the audit log links such a CSR to the host.
+        """
+        all_pending = await self.csrs.list_of_owner(report.owner)
+        ids = [pending.certificate.id for pending in all_pending if not pending.private_key]
+        if all(id.key in certificate_keys for id in ids):
+            return ids
+        history = await read_access_history(self.audit)
+        host_keys = certificate_keys | history.list_requested_by_tokens(report.senders)
+        return [id for id in ids if id.key in host_keys]
+
+    async def _find_valid_certificate(self, key: str) -> Certificate | None:
+        """Return the certificate with a key, or else its newest deleted version that is still valid."""
+        current = self.deps.state.certificates.get(key)
+        if current is not None:
+            return current
+        try:
+            versions = await self.revocations.read_all_versions(CertificateId.from_key(key))
+        except InvalidRequest:  # a host can report any name
+            return None
+        return next((version.stored.certificate for version in versions if version.stored and version.info.valid), None)
+
+    async def list_other_requested_certificates(self, plan: LockOutPlan) -> list[Certificate]:
+        """Return the certificates that the host's tokens have requested, also through ACME, but that no host reports.
+
+        A lock-out leaves these certificates valid, because other programs may use the same token.
+        """
+        history = await read_access_history(self.audit)
+        token_ids = {used.token.id for used in plan.tokens}
+        keys = history.list_requested_by_tokens(token_ids)
+        for token_id in token_ids:
+            for account_id in await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token_id):
+                keys.update(await self.deps.references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account_id))
+        keys -= {used.certificate.key for used in plan.certificates}
+        found = await map_concurrently(
+            self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
+        )
+        return [
+            certificate
+            for certificate in found
+            if certificate is not None and not self.reports.list_holdings(certificate)
+        ]

@@ -1,0 +1,109 @@
+"""Records who created an install command, checks that person's access again, and lists and cancels open commands."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime
+from operator import attrgetter
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.errors import AccessDenied, Conflict, NotFound
+from acme_manager.common.util.paging import SortKey
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.session import LoginSession, session_from_json, session_to_json
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.server.services.access.invitations import TEAM_FIELD, Invitation, InvitationStore
+from acme_manager.server.services.access.sessions.service import WebSessions
+
+
+class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
+    """Who creates an install command. `actor` and `actor_purpose` are as in the audit log."""
+
+    actor: str
+    actor_purpose: str = ""
+    login: LoginSession | None = None  # the credential that has to be valid when the command is used
+
+    def to_record_fields(self) -> dict[str, str]:
+        """Return the fields for the invitation's record."""
+        fields = {"actor": self.actor, "actor_purpose": self.actor_purpose}
+        if self.login is not None:
+            fields["login"] = json.dumps(session_to_json(replace(self.login, id="-")))
+            if not self.login.admin:
+                fields[TEAM_FIELD] = self.login.owner
+        return fields
+
+
+class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
+    """An install command that has not been used, cancelled or expired."""
+
+    id: str
+    certificate: CertificateId
+    origin: CredentialOrigin
+    expires_at: datetime
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the latest command first."""
+        return -self.expires_at.timestamp(), self.id
+
+
+def get_invitation_origin(invitation: Invitation) -> CredentialOrigin:
+    """Return who created an install command. Earlier releases did not record the role."""
+    login = _parse_login(invitation)
+    if login is None or login.admin:
+        return CredentialOrigin.for_administrator(invitation.actor, invitation.actor_purpose)
+    return CredentialOrigin.for_member(login.name, login.owner)
+
+
+def _parse_login(invitation: Invitation) -> LoginSession | None:
+    text = invitation.record.get("login")
+    return session_from_json(json.loads(text)) if text else None
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class InstallCommands:
+    """Manages the install commands that were created, but not used yet. Methods that wait raise storage errors."""
+
+    invitations: InvitationStore
+    sessions: WebSessions
+
+    def require_authorized_creator(self, invitation: Invitation) -> None:
+        """Raise AccessDenied unless the creator of a command may still enroll hosts. A logout changes nothing."""
+        login = _parse_login(invitation)
+        if login is None:
+            return
+        is_valid = self.sessions.is_credential_still_valid(login)
+        if not is_valid or not (login.admin or self.sessions.is_team_member(login)):
+            raise AccessDenied(
+                "the install command no longer works, because the permissions of its creator were removed or "
+                "changed: create a new install command"
+            )
+
+    async def list_open_commands(self) -> Sequence[OpenInstallCommand]:
+        """Return the open commands of all owners, the latest first."""
+        commands = [
+            OpenInstallCommand(
+                id=invitation.id,
+                certificate=CertificateId.from_key(invitation.sealed_payload),
+                origin=get_invitation_origin(invitation),
+                expires_at=datetime.fromisoformat(invitation.record["expires"]),
+            )
+            for invitation in await self.invitations.list_unused_invitations()
+            if invitation.is_for_host
+        ]
+        return sorted(commands, key=attrgetter("sort_key"))
+
+    async def list_ids_of_owner(self, owner: str) -> list[str]:
+        """Return the IDs of the open commands for an owner's certificates."""
+        return [command.id for command in await self.list_open_commands() if command.certificate.owner == owner]
+
+    async def cancel_commands_of_owner(self, owner: str, by: str) -> None:
+        """Cancel the open commands for an owner's certificates."""
+        for command_id in await self.list_ids_of_owner(owner):
+            with suppress(NotFound, Conflict):  # the command has just expired or been used
+                await self.invitations.cancel_invitation(command_id, by)

@@ -1,0 +1,167 @@
+"""Builds the access services and registers their background tasks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import attrs
+
+from acme_manager.common.ports.acme_clients import AcmeClientAdministration
+from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
+from acme_manager.domain.relations import Relation
+from acme_manager.server.oidc.providers import OidcClientCache
+from acme_manager.server.services.access.api_keys.audit import ApiKeyChangeAuditor
+from acme_manager.server.services.access.approvals.workflow import Approvals
+from acme_manager.server.services.access.enrollment import HostEnrollment, HostTokenBinder
+from acme_manager.server.services.access.freshness import AccessFreshness
+from acme_manager.server.services.access.install_commands import InstallCommands
+from acme_manager.server.services.access.invitations import InvitationStore
+from acme_manager.server.services.access.offboarding.access_review import AccessReviewer, RevocationAnalyzer
+from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
+from acme_manager.server.services.access.offboarding.service import PENDING_OFFBOARDINGS, Offboarding
+from acme_manager.server.services.access.pending_requests import PendingRequests
+from acme_manager.server.services.access.restore_review import RestoreReviews
+from acme_manager.server.services.access.sessions.service import WebSessions
+from acme_manager.server.services.access.teams.deletion import TeamDeletion
+from acme_manager.server.services.access.teams.owners import OwnerDirectory
+from acme_manager.server.services.access.teams.store import TeamStore
+from acme_manager.server.services.access.tokens.cleanup import ExpiredTokenCleaner
+from acme_manager.server.services.access.tokens.service import Tokens
+from acme_manager.server.services.access.users.management import UserManagement, UserStatus
+from acme_manager.server.services.access.users.store import User, UserDirectory
+from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.revocation.revocation import UnrevokedCertificates
+from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.identities import Identities
+
+_API_KEY_AUDIT_INTERVAL_SECONDS = 30.0  # a run reads one record
+_HOST_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class AccessServices:
+    """The services for authentication and authorization."""
+
+    owners: OwnerDirectory
+    identities: Identities
+    approvals: Approvals
+    teams: TeamStore
+    team_deletion: TeamDeletion
+    tokens: Tokens
+    freshness: AccessFreshness
+    failed_api_key_attempts: FailedAuthenticationThrottle
+    sessions: WebSessions
+    oidc: OidcClientCache
+    invitations: InvitationStore  # of nodes
+    host_enrollment: HostEnrollment
+    host_token_binder: HostTokenBinder
+    offboarding: Offboarding
+    users: UserManagement
+    restore_reviews: RestoreReviews
+
+
+def build_access_services(
+    deps: NodeDeps,
+    owners: OwnerDirectory,
+    audit: AuditLog,
+    activity: ActivityServices,
+    acme_clients: AcmeClientAdministration,
+    unrevoked: UnrevokedCertificates,
+    shared_keys: SharedKeyFinder,
+    analyze_revocations: RevocationAnalyzer,
+) -> AccessServices:
+    """Build the access services and register their background tasks."""
+    context = deps.context
+    storage = deps.storage
+    ring = deps.ring
+    state = deps.state
+    tasks = deps.tasks
+    clock = context.clock
+    teams = TeamStore(deps, owners)
+    users = OffboardedUsers(deps)
+    tokens = Tokens(deps, owners, users)
+    restore_reviews = RestoreReviews(deps, activity.fetches)
+    approvals = Approvals(deps, teams)
+    freshness = AccessFreshness(deps, tokens, teams)
+    sessions = WebSessions(deps, tokens, freshness, users)
+    token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
+    host_token_binder = HostTokenBinder(deps=deps, tokens=tokens, audit=audit)
+    api_key_auditor = ApiKeyChangeAuditor(deps, audit)
+
+    tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)
+    tasks.add_subscriptions(partial(restore_reviews.watch_reviews, sessions.request_key_reload))
+    tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(sessions.run_key_refresh_loop))
+    tasks.on_every_node.add_periodic_worker(
+        context.flags.check_token_interval, "token expiry", token_cleaner.report_and_remove_expired
+    )
+    tasks.on_leader.add_periodic_worker(_API_KEY_AUDIT_INTERVAL_SECONDS, "API keys", api_key_auditor.audit_key_changes)
+    tasks.on_leader.add_periodic_worker(
+        _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
+    )
+    tasks.map_cleanups.append(sessions.revocations.prune_shared_map)
+    invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
+    install_commands = InstallCommands(invitations=invitations, sessions=sessions)
+    deps.references.add_storage_lookup(Relation.INSTALL_COMMAND_OF_TEAM, install_commands.list_ids_of_owner)
+    csrs = PendingCsrStore(deps)
+    deps.references.add_storage_lookup(Relation.PENDING_CSR_OF_TEAM, csrs.list_certificate_keys)
+    directory = UserDirectory(deps)
+
+    def has_valid_key_or_link(user: User) -> bool:
+        return invited_users.get_status(user) in {UserStatus.ACTIVE, UserStatus.INVITED}
+
+    reviewer = AccessReviewer(
+        deps=deps,
+        users=directory,
+        has_valid_key_or_link=has_valid_key_or_link,
+        audit=audit,
+        acme_clients=acme_clients,
+        install_commands=install_commands,
+        unrevoked=unrevoked,
+        shared_keys=shared_keys,
+        fetches=activity.fetches,
+        analyze_revocations=analyze_revocations,
+        csrs=csrs,
+    )
+    invited_users = UserManagement(
+        deps=deps, directory=directory, sessions=sessions, offboarded=users, reviewer=reviewer
+    )
+    return AccessServices(
+        users=invited_users,
+        owners=owners,
+        identities=teams.identities,
+        approvals=approvals,
+        team_deletion=TeamDeletion(
+            state=state,
+            token_ids_by_team=deps.references.follow(Relation.TOKEN_OF_TEAM),
+            teams=teams,
+            tokens=tokens,
+            approvals=approvals,
+            install_commands=install_commands,
+            audit=audit,
+        ),
+        teams=teams,
+        tokens=tokens,
+        freshness=freshness,
+        failed_api_key_attempts=FailedAuthenticationThrottle(),
+        sessions=sessions,
+        oidc=OidcClientCache(clock),
+        invitations=invitations,
+        host_enrollment=HostEnrollment(invitations=invitations, commands=install_commands, tokens=tokens, state=state),
+        host_token_binder=host_token_binder,
+        offboarding=Offboarding(
+            deps=deps,
+            audit=audit,
+            pending=PendingRequests(deps, PENDING_OFFBOARDINGS),
+            users=users,
+            invited_users=invited_users,
+            reviewer=reviewer,
+            csrs=csrs,
+            tokens=tokens,
+            invitations=invitations,
+            acme_clients=acme_clients,
+        ),
+        restore_reviews=restore_reviews,
+    )

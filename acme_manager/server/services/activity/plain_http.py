@@ -1,0 +1,121 @@
+"""Detects an unencrypted API, and records the clients that still use plain HTTP although TLS is enabled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+import msgspec
+import trio
+from prometheus_client import CollectorRegistry, Gauge
+
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.ports.cluster import ClusterPort
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.activity.fetches import product_from_user_agent
+from acme_manager.server.services.state.tables import NodeAttribute
+
+_MAX_FIELD_LENGTH = 90  # characters of a client address or an owner
+_CALLER_RETENTION = timedelta(days=1)
+
+
+_MAX_CALLERS = 300  # per node; a node attribute takes at most 64 KiB
+_PUBLISH_INTERVAL_SECONDS = 10.0
+
+
+class PlainHttpCaller(msgspec.Struct, frozen=True, array_like=True):
+    """A client that connected without TLS. `owner` is the token's owner, if any; `at` is in Unix milliseconds."""
+
+    address: str
+    owner: str
+    program: str
+    at: int
+
+    def __str__(self) -> str:
+        return f"{self.address} ({', '.join(filter(None, (self.program, self.owner)))})".removesuffix(" ()")
+
+
+class PlainHttpMonitor:
+    """Tracks whether the API is exposed without TLS, and which clients use plain HTTP although TLS is enabled.
+
+    Each node records its own clients. The API keeps `exposed` and `serves_plain_with_tls` up to date.
+    """
+
+    exposed = False  # no TLS, reachable from other hosts, and not declared as intended
+    since: datetime | None = None  # when the node began to serve plain HTTP in addition to TLS
+
+    def __init__(self, ring: ClusterPort, clock: Clock, registry: CollectorRegistry) -> None:
+        self._clock = clock
+        self._attribute = NodeAttribute(ring, "plain")
+        self._last_seen: dict[tuple[str, str, str], int] = {}
+        self._published_callers: Sequence[tuple[str, str, str]] = ()
+        Gauge(
+            "acme_manager_api_unencrypted",
+            "1 if this node's API has no TLS and is reachable from other hosts, so API tokens cross the network "
+            "unencrypted; otherwise 0",
+            registry=registry,
+        ).set_function(lambda: self.exposed)
+        Gauge(
+            "acme_manager_plain_http_callers",
+            "Number of API clients that used plain HTTP on this node in the last 24 hours, although TLS is enabled. "
+            "If above 0, switch these clients to HTTPS",
+            registry=registry,
+        ).set_function(lambda: len(self._prune_and_list_local_callers()))
+
+    @property
+    def serves_plain_with_tls(self) -> bool:
+        """Whether there is TLS, and requests without it are served, too."""
+        return self.since is not None
+
+    def set_serves_plain_with_tls(self, enabled: bool) -> None:
+        """Record whether plain HTTP is served in addition to TLS."""
+        self.since = (self.since or self._clock.now()) if enabled else None
+
+    @property
+    def is_plain_http_unused(self) -> bool:
+        """Whether no client has used plain HTTP during the whole retention period."""
+        return (
+            self.since is not None and self.since < self._clock.now() - _CALLER_RETENTION and not self.recent_callers()
+        )
+
+    def record_caller(self, address: str, owner: str, user_agent: str) -> None:
+        """Record that a client has connected without TLS."""
+        if not self.serves_plain_with_tls:
+            return
+        caller = address[:_MAX_FIELD_LENGTH], owner[:_MAX_FIELD_LENGTH], product_from_user_agent(user_agent)
+        if caller in self._last_seen or len(self._last_seen) < _MAX_CALLERS:
+            self._last_seen[caller] = to_unix_milliseconds(self._clock.now())
+
+    def _prune_and_list_local_callers(self) -> list[PlainHttpCaller]:
+        """Drop the clients that were not seen for a day, and return the others."""
+        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION) if self.serves_plain_with_tls else None
+        self._last_seen = {caller: at for caller, at in self._last_seen.items() if since is not None and at > since}
+        return [PlainHttpCaller(*caller, at) for caller, at in self._last_seen.items()]
+
+    async def publish_callers_forever(self) -> None:
+        """Publish this node's plain HTTP clients whenever they change. Never returns."""
+        while True:
+            recent = self._prune_and_list_local_callers()
+            callers = sorted(self._last_seen)
+            if self._published_callers != callers:
+                self._attribute.publish(msgspec.json.encode(recent))
+                self._published_callers = callers
+            await trio.sleep(_PUBLISH_INTERVAL_SECONDS)
+
+    def recent_callers(self) -> Sequence[PlainHttpCaller]:
+        """Return the distinct clients that used plain HTTP on any node within a day, the latest first."""
+        latest = dict[tuple[str, str, str], PlainHttpCaller]()
+        for caller in sorted(
+            (*self._prune_and_list_local_callers(), *self._callers_of_other_nodes()), key=lambda caller: -caller.at
+        ):
+            latest.setdefault((caller.address, caller.owner, caller.program), caller)
+        return list(latest.values())
+
+    def _callers_of_other_nodes(self) -> Iterator[PlainHttpCaller]:
+        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION)
+        for encoded in self._attribute.values_of_other_nodes(alive_only=False).values():
+            with suppress(ValueError):  # written by a node of another version
+                yield from (
+                    caller for caller in msgspec.json.decode(encoded, type=list[PlainHttpCaller]) if caller.at > since
+                )

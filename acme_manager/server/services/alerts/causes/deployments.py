@@ -1,0 +1,188 @@
+"""Finds the causes of the problems that agents and endpoint checks report."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointProblemCode
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.hosts.host_report import (
+    FAILED_RELOAD_ERROR,
+    MISSING_CHAIN_WARNING,
+    NO_LONGER_LISTED_ERROR,
+    HostDeploymentStatus,
+)
+from acme_manager.server.services.alerts.causes.installation import InstallationCauses
+from acme_manager.server.services.alerts.grouping import CertificateCase
+from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
+from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+
+_COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
+# What an endpoint shows if it serves the current version of a certificate in this condition.
+_ENDPOINT_SYMPTOMS = {
+    ConditionCode.EXPIRED: {EndpointProblemCode.EXPIRING},
+    ConditionCode.FAILING: {EndpointProblemCode.EXPIRING},
+    ConditionCode.LATE: {EndpointProblemCode.EXPIRING},
+    ConditionCode.PAUSED: {EndpointProblemCode.EXPIRING},
+    ConditionCode.MANUAL_RENEWAL: {EndpointProblemCode.EXPIRING},
+    ConditionCode.NO_ISSUER: {EndpointProblemCode.EXPIRING},
+    ConditionCode.UNRENEWABLE: {EndpointProblemCode.EXPIRING},
+    ConditionCode.WAITING: {EndpointProblemCode.EXPIRING},
+    ConditionCode.REVOKED: {EndpointProblemCode.REJECTED, EndpointProblemCode.KEY_COMPROMISED},
+    ConditionCode.UNTRUSTED: {EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED},
+    ConditionCode.KEY_DISCLOSED: {EndpointProblemCode.KEY_COMPROMISED},
+}
+_OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
+_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
+_STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED})
+_REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
+
+
+class DeploymentCauses:
+    """Add all problems first. Each `find` method returns the key of an active problem, or an empty string."""
+
+    def __init__(self, installation: InstallationCauses) -> None:
+        self._installation = installation
+        self._certificates: dict[str, tuple[str, CertificateCase]] = {}  # with the problem's key, by certificate
+        self._stopped_agents: dict[str, str] = {}  # by the host's alert key
+        self._manual_steps: dict[str, str] = {}  # by the host's alert key
+        self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
+        self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
+        self._deletions: dict[str, str] = {}  # by certificate key
+        self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
+
+    def add_possible_cause(self, problem: Problem) -> None:
+        """Index a problem of a certificate or of a host."""
+        facts = problem.facts
+        if isinstance(facts, CertificateCase):
+            self._certificates[facts.id.key] = (problem.key, facts)
+        elif isinstance(facts, HostFacts):
+            if facts.kind in _STOPPED_AGENT_KINDS:
+                self._stopped_agents[facts.host.alert_key] = problem.key
+            if facts.kind is HostProblemKind.MANUAL_STEPS:
+                self._manual_steps[facts.host.alert_key] = problem.key
+            if facts.kind is HostProblemKind.MISSING_CHAIN:
+                self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
+            elif facts.certificate_key:
+                self._deployments[facts.certificate_key][facts.host.name] = problem
+            if facts.kind is HostProblemKind.DELETED:
+                self._deletions.setdefault(facts.certificate_key, problem.key)
+
+    def find_host_cause(self, facts: HostFacts) -> str:
+        """Return the cause of a host's problem."""
+        host = facts.host
+        if facts.kind is HostProblemKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
+            causes = [self._find_manual_step_cause(host, step) for step in host.undone]
+            return causes[0] if all(causes) else ""
+        if facts.kind is HostProblemKind.CRL:
+            stopped_agent = self._stopped_agents.get(host.alert_key)
+            return stopped_agent or self._installation.find_active(ISSUER_ALERT_PREFIX + facts.details[0])
+        if facts.kind is HostProblemKind.OUTDATED:
+            return self._find_deployment_cause(host, facts.certificate_key)
+        if facts.kind is HostProblemKind.MISSING_CHAIN:  # the certificate's own chain may have expired
+            return self._find_rejected_certificate(self._get_deployment(host, facts.certificate_key))
+        return ""
+
+    def find_endpoint_cause(self, code: str, status: EndpointStatus) -> str:
+        """Return the cause of an endpoint's problem, if one cause explains what all its addresses serve."""
+        if code == EndpointProblemCode.OUTDATED and status.endpoint.certificate in self._deletions:
+            return self._deletions[status.endpoint.certificate]
+        versions = {(served.managed, served.serial) for served in status.state.certificates}
+        if len(versions) != 1:
+            return ""
+        certificate_key, serial = versions.pop()
+        if certificate_key in self._certificates:
+            key, case = self._certificates[certificate_key]
+            if _is_same_serial(serial, case.about.serial):
+                return key if code in _ENDPOINT_SYMPTOMS.get(case.condition.code, ()) else ""
+        return (
+            self._find_outdated_host(status.endpoint, certificate_key, serial) if code in _OLD_VERSION_SYMPTOMS else ""
+        )
+
+    def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
+        """Return the problem of the host that an endpoint's address names, if both serve the same old version.
+
+        The version alone is no evidence, because any other machine may have a copy.
+        """
+        host_name = endpoint.agent if endpoint.host in _LOOPBACK_HOSTS else endpoint.host
+        problems = self._deployments[certificate_key]
+        problem = problems.get(host_name) or problems.get(host_name.partition(".")[0])
+        if problem is None or not isinstance(problem.facts, HostFacts):
+            return ""
+        served = self._get_deployment(problem.facts.host, certificate_key).installed.served
+        return problem.key if served is not None and _is_same_serial(served.serial, serial) else ""
+
+    def _find_deployment_cause(self, host: HostStatus, certificate_key: str) -> str:
+        if host.is_token_revoked:  # starting or repairing the agent would not help
+            return ""
+        if not (host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates):
+            return ""
+        deployment = self._get_deployment(host, certificate_key)
+        if deployment.installed.is_server_version_refused(host.undone):
+            return self._manual_steps.get(host.alert_key, "")
+        identity = certificate_key.partition("/")[2]
+        if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
+            return self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, f"fetch {identity}: ")
+        cause = self._find_rejected_certificate(deployment)
+        if not cause and deployment.use is HostDeploymentStatus.OLD_SERVED:
+            return self._find_failed_step(host, f"{identity}: {FAILED_RELOAD_ERROR}")
+        return cause
+
+    def _find_rejected_certificate(self, deployment: HostDeployment) -> str:
+        """Return the problem for which clients reject the current version, if the host serves that version."""
+        certificate_key = deployment.id.key
+        served = deployment.installed.served
+        if served is None or served.lacks_name or certificate_key not in self._certificates:
+            return ""
+        key, case = self._certificates[certificate_key]
+        is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(served.serial, case.about.serial)
+        return key if is_explained else ""
+
+    def _find_failed_step(self, host: HostStatus, prefix: str) -> str:
+        """Return the problem with which the agent reports a step that starts with `prefix`, and has no cause."""
+        if any(step.startswith(prefix) and not self._find_manual_step_cause(host, step) for step in host.undone):
+            return self._manual_steps.get(host.alert_key, "")
+        return ""
+
+    def _find_manual_step_cause(self, host: HostStatus, step: str) -> str:
+        """Return the cause of a step, which agents report as `IDENTITY: REASON` or `ACTION IDENTITY: ERROR`."""
+        subject, _, reason = step.partition(": ")
+        if NO_LONGER_LISTED_ERROR in reason:
+            for deployment in host.deleted:
+                if subject in {deployment.id.key.partition("/")[2], deployment.installed.domain}:
+                    deletion = self._deployments[deployment.id.key].get(host.name)  # a request may not read all hosts
+                    return deletion.key if deletion else ""
+        for identity in (subject, subject.partition(" ")[2]):
+            certificate_key = f"{host.owner}/{identity}"
+            if MISSING_CHAIN_WARNING in reason and (certificate_key, host.name) in self._missing_chains:
+                return self._missing_chains[certificate_key, host.name]
+            if certificate_key in self._certificates:
+                key, case = self._certificates[certificate_key]
+                if _quotes(reason, case.condition.error):
+                    return key
+            problem = self._deployments[certificate_key].get(host.name)
+            if problem is not None:
+                served = self._get_deployment(host, certificate_key).installed.served
+                if served is not None and _quotes(served.why, reason):
+                    return problem.key
+        return ""
+
+    def _get_deployment(self, host: HostStatus, certificate_key: str) -> HostDeployment:
+        """Return a reported deployment. A host's problems follow each other, so its index is built once."""
+        if self._indexed_host is None or self._indexed_host[0] is not host:
+            self._indexed_host = (host, host.deployments_by_key)
+        return self._indexed_host[1][certificate_key]
+
+
+def _quotes(text: str, error: str) -> bool:
+    return bool(error) and error[:_COMPARED_ERROR_CHARACTERS] in text
+
+
+def _is_same_serial(first: str, second: str) -> bool:
+    return bool(first) and normalize_serial(first) == normalize_serial(second)

@@ -1,0 +1,108 @@
+"""Groups problems by the object whose clients they affect, for the health list, the totals and the metrics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import attrs
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.common.util.paging import KeyedRow, SortKey, sort_with_keys
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import can_see
+from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.health.health import (
+    PROBLEM_LEVELS,
+    Health,
+    HealthLevel,
+    HealthProblem,
+    HealthTotals,
+    SubjectKind,
+)
+from acme_manager.server.services.alerts.node_state import NodeState
+from acme_manager.server.services.alerts.rule import FAILED_RULE_CODE
+from acme_manager.server.services.catalogue.row import CatalogueRow
+from acme_manager.server.services.hosts.status.index import HostIndex
+
+ProblemRow = HealthProblem | CatalogueRow
+"""A row of the list of problems. All managed certificates can be at risk, so only a page of them is converted."""
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HealthReport:
+    """Everything in one scope that has an outage or is at risk."""
+
+    scope: CertificateAccessFilter
+    certificates: Sequence[CatalogueRow]
+    unmanaged: Sequence[HealthProblem]
+    hosts: HostIndex
+    totals: HealthTotals
+    is_complete: bool  # False if a rule has failed
+
+    async def list_sorted_problems(self, *, level: str = "", kind: str = "") -> Sequence[KeyedRow[ProblemRow]]:
+        """Return the rows that `totals` counts, the earliest outage first. Empty filters select all."""
+        problems = list(self.unmanaged)
+        for host_rows in self.hosts.by_health.groups.values():
+            problems += [row.health_problem for row in host_rows if row.health_problem is not None]
+        rows: list[ProblemRow] = [problem for problem in problems if kind in {"", problem.kind}]
+        if kind in {"", SubjectKind.MANAGED}:
+            rows += self.certificates
+        if level:
+            rows = [row async for row in CooperativeIterator(rows) if row.health.level == level]
+        return await sort_with_keys(rows, _get_sort_key)
+
+
+async def build_health_report(state: NodeState, problems: Iterable[Problem]) -> HealthReport:
+    """Return the health that follows from problems, and from the indexes of certificates and hosts."""
+    sources = state.sources
+    reader = state.reader
+    unmanaged = dict[tuple[SubjectKind, str], HealthProblem]()
+    issuers_without_crls = set[str]()
+    is_complete = True
+    async for problem in CooperativeIterator(problems):
+        is_complete &= problem.code != FAILED_RULE_CODE
+        if can_see(reader, problem.subject):
+            unmanaged |= {(affected.kind, affected.id): affected for affected in problem.affects}
+        for blockage in problem.blocks:
+            if blockage.stops_crls:
+                issuers_without_crls.update([blockage.issuer] if blockage.issuer else sources.context.settings.issuers)
+    certificates = await sources.catalogue.list_unhealthy_rows(reader.access)
+    hosts = await sources.hosts.get_index_for_forecast(reader.access, issuers_without_crls)
+    counts = Counter([(affected.kind, affected.health.level) for affected in unmanaged.values()])
+    counts.update({(SubjectKind.HOST, level): len(hosts.by_health.get(level)) for level in PROBLEM_LEVELS})
+    by_kind: dict[SubjectKind, Mapping[HealthLevel, int]] = {
+        kind: {level: counts[kind, level] for level in PROBLEM_LEVELS} for kind in SubjectKind
+    }
+    by_kind[SubjectKind.MANAGED] = await sources.catalogue.count_by_health(reader.access)
+    return HealthReport(
+        scope=reader.access,
+        certificates=certificates,
+        unmanaged=list(unmanaged.values()),
+        hosts=hosts,
+        totals=HealthTotals(by_kind),
+        is_complete=is_complete,
+    )
+
+
+def describe_problem(row: ProblemRow, adapt_health: Callable[[Health], Health]) -> HealthProblem:
+    """Return a row of the list of problems in the form that all kinds share."""
+    if isinstance(row, HealthProblem):
+        return row
+    certificate = row.certificate
+    return HealthProblem(
+        kind=SubjectKind.MANAGED,
+        id=row.key,
+        title=format_certificate_title(certificate),
+        owner=certificate.owner,
+        page=build_certificate_page_url(certificate.id),
+        health=adapt_health(row.health),
+    )
+
+
+def _get_sort_key(row: ProblemRow) -> SortKey:
+    health = row.health
+    identity = f"{row.kind} {row.id}" if isinstance(row, HealthProblem) else f"{SubjectKind.MANAGED} {row.key}"
+    outage_time = 0.0 if health.outage_at is None else health.outage_at.timestamp()
+    return health.level is not HealthLevel.OUTAGE, health.outage_at is None, outage_time, identity

@@ -1,0 +1,82 @@
+"""The input of the rules that find problems."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from weakref import WeakKeyDictionary
+
+import attrs
+
+from acme_manager.common.ports.acme_clients import AcmeClientQueries
+from acme_manager.domain.alerts.forecast import NEVER, OutageForecast
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, Subject, can_see
+from acme_manager.server.services.access.approvals.workflow import Approvals
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.alerts.grouping import CertificateCase
+from acme_manager.server.services.alerts.node_alerts import NodeAlertExchange
+from acme_manager.server.services.alerts.system import (
+    SystemAlertContext,
+)
+from acme_manager.server.services.catalogue.catalogue import CertificateCatalogue
+from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
+from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.server.services.hosts.status.index import HostGroupKey
+from acme_manager.server.services.hosts.status.row import HostRow
+from acme_manager.server.services.impact.holders import HolderFinder
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class ProblemSources:
+    """The services that rules read."""
+
+    deps: NodeDeps
+    context: SystemAlertContext
+    acme_clients: AcmeClientQueries
+    catalogue: CertificateCatalogue
+    hosts: HostCatalogue
+    shared_names: SharedNameMonitor
+    tlsa: TlsaMonitor
+    endpoints: EndpointRegistry
+    discovery: DiscoveryInventory
+    discovered_expiry: DiscoveredExpiryMonitor
+    node_alerts: NodeAlertExchange
+    approvals: Approvals
+    attempts: IssuanceAttemptLog
+    fetches: CertificateFetchLog
+    holders: HolderFinder
+    failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once
+    # The problems of each host, with the time at which they were found. A host gets a new row when it changes.
+    host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Mapping[HostGroupKey, Sequence[Problem]]]] = attrs.field(
+        factory=WeakKeyDictionary
+    )
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class NodeState:
+    """What this node knows at one time.
+
+    `reader` only saves work, so that a team's page does not pay for other teams' problems: `can_see` still checks each
+    problem. A receiver stands for all receivers. The failing certificates (`cases`) and the `forecast` cover the
+    reader's scope. Both follow from health, so both are empty for a rule with an effect on health.
+    """
+
+    sources: ProblemSources
+    reader: Reader
+    now: datetime
+    cases: Sequence[CertificateCase] = ()
+    forecast: OutageForecast = attrs.Factory(
+        lambda state: OutageForecast(at=state.now.timestamp(), next_start=NEVER), takes_self=True
+    )
+    has_receiver: OwnerFilter = lambda _owner: True  # a rule may skip costly work for other owners
+
+    def is_wanted(self, subject: Subject) -> bool:
+        """Return False if nobody will read about a subject. A rule may then skip problems that cause no others."""
+        return self.reader.is_receiver or can_see(self.reader, subject)

@@ -1,0 +1,114 @@
+"""Creates the alert services, and registers the background tasks."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.common.ports.acme_clients import AcmeClientQueries
+from acme_manager.common.util.cache import ExpiringCache
+from acme_manager.domain.alerts.alert import AlertCount
+from acme_manager.server.services.access.wiring import AccessServices
+from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.alerts.alerts import AlertCollector
+from acme_manager.server.services.alerts.node_alerts import NodeAlertExchange
+from acme_manager.server.services.alerts.obstacles import RenewalObstacleTracker
+from acme_manager.server.services.alerts.rules import RULES
+from acme_manager.server.services.alerts.server_url import ManualUrlMetric
+from acme_manager.server.services.alerts.system import SystemAlertContext
+from acme_manager.server.services.catalogue.wiring import CatalogueServices
+from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
+from acme_manager.server.services.certificates.identity_scan import IdentityReports
+from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.impact.holders import HolderFinder
+from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
+from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.server.services.node_checks.wiring import HealthServices
+from acme_manager.server.services.renewal.ari import moved_window_entries
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_COUNT_TTL_SECONDS = 30.0
+_MAX_CACHED_COUNTS = 1000
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class AlertServices:
+    """The services that compute alerts for pages and notifications."""
+
+    context: SystemAlertContext
+    collector: AlertCollector
+    obstacles: RenewalObstacleTracker
+    recent_counts: ExpiringCache[AlertCount]  # by viewer
+
+
+def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
+    deps: NodeDeps,
+    health: HealthServices,
+    activity: ActivityServices,
+    catalogue: CatalogueServices,
+    access: AccessServices,
+    budgets: CaRateLimitBudgets,
+    shared_names: SharedNameMonitor,
+    tlsa: TlsaMonitor,
+    endpoints: EndpointRegistry,
+    acme_clients: AcmeClientQueries,
+    holders: HolderFinder,
+) -> AlertServices:
+    """Create the alert services from all sources of alerts."""
+    context = deps.context
+    context.registry.register(ManualUrlMetric(context.settings, deps.ring))
+    alert_context = SystemAlertContext(
+        cluster=deps.ring,
+        settings=context.settings,
+        clock=context.clock,
+        health=health.checker,
+        storage_denial=health.storage_denial,
+        dependencies=health.dependencies,
+        budgets=budgets,
+        backup=health.backup,
+        issuer_findings=context.issuer_health,
+        dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
+        renewability=deps.renewability,
+        worker_runs=activity.worker_runs,
+        plain_http=activity.plain_http,
+        node_status=activity.node_status,
+        moved_windows=moved_window_entries(deps.ring),
+        identity_reports=IdentityReports(deps.collections),
+        restore_reviews=access.restore_reviews,
+        offboarded_users=access.offboarding.users,
+    )
+    alerts = AlertCollector(
+        deps=deps,
+        context=alert_context,
+        catalogue=catalogue.certificates,
+        hosts=catalogue.hosts,
+        shared_names=shared_names,
+        tlsa=tlsa,
+        endpoints=endpoints,
+        acme_clients=acme_clients,
+        discovery=activity.discovery,
+        discovered_expiry=catalogue.discovered_expiry,
+        node_alerts=NodeAlertExchange(deps.ring),
+        approvals=access.approvals,
+        attempts=activity.attempts,
+        holders=holders,
+        fetches=activity.fetches,
+    )
+    for rule in RULES:
+        if rule.reasons is not None:
+            catalogue.certificates.add_reason_source(rule.reasons(alerts))
+    catalogue.certificates.set_endpoint_verifier(endpoints.verify_certificate)
+    obstacles = RenewalObstacleTracker(
+        find_blocking_problems=alerts.list_blocking_problems,
+        context=alert_context,
+        state=deps.state,
+        fetches=activity.fetches,
+        budgets=budgets,
+    )
+    catalogue.certificates.add_obstacle_source(obstacles)
+    return AlertServices(
+        context=alert_context,
+        collector=alerts,
+        obstacles=obstacles,
+        recent_counts=ExpiringCache(_COUNT_TTL_SECONDS, _MAX_CACHED_COUNTS),
+    )

@@ -1,0 +1,282 @@
+"""Records in restored storage that a restore took place, so that the nodes ask an administrator to review it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.errors import Conflict
+from acme_manager.common.ports.storage import Storage
+from acme_manager.common.storage import keys
+from acme_manager.common.storage.records import list_record_paths
+from acme_manager.domain.audit.entries import build_gap_entry
+from acme_manager.domain.bulk_operations.operation import BulkOperationState
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import HISTORY, STANDALONE
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.ring.fence_store import FenceRecordStore
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
+from acme_manager.server.services.audit.outbox import AuditInbox
+from acme_manager.server.services.audit.segments import AuditSegmentStore
+from acme_manager.server.services.backup.inventory import (
+    CERTIFICATES_TITLE,
+    Inventory,
+    RestoredEntries,
+    combine_consecutive_restores,
+    compare_inventories,
+    find_holds,
+    list_serials,
+    merge_entries,
+    read_certificates_and_tokens,
+    read_inventory,
+)
+from acme_manager.server.services.collections.catalog import list_declarations
+from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.kept_entries import (
+    MapEntries,
+    copy_kept_entries,
+    edit_kept_entries,
+    get_kept_prefix,
+)
+from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
+from acme_manager.server.services.collections.offline import OfflineCollection
+from acme_manager.server.services.collections.stored import StoredCollection
+from acme_manager.server.services.issuers.dns_status import drop_successful_results
+from acme_manager.server.services.runtime.bulk_operation_records import BULK_OPERATIONS
+
+REVIEW_KEY = "latest"
+_UNREADABLE_FACTS_TITLE = "Unreadable records of revocations, keys or offboardings"
+MAX_LISTED_SERIALS = 100  # the review has to fit into an entry of the shared map
+
+
+class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
+    """An open review.
+
+    - `token_ids`: the tokens that came back or were reverted; None if that is unknown.
+    - `teams`: deleted teams that the restore has brought back. A long list is truncated.
+    - `unknown_serials`: the serial numbers of revoked certificates that the restored data lacks. A long list is
+      truncated.
+    - `entries`: the other entries that the restore has changed, or may have changed.
+    - `may_lack_leaked_keys`: nothing shows which keys were compromised or certificates edited after the backup.
+    - `compared_cluster`: the ID of the backup's cluster, if `entries` are the differences from that cluster's data.
+    """
+
+    restored_at: datetime
+    token_ids: tuple[str, ...] | None = None
+    teams: tuple[str, ...] = ()
+    unknown_serials: tuple[str, ...] = ()
+    entries: tuple[RestoredEntries, ...] = ()
+    may_lack_leaked_keys: bool = False
+    compared_cluster: str = ""
+
+    @property
+    def is_from_running_nodes(self) -> bool:
+        """Whether storage was rolled back under running nodes. Otherwise, `record_restore` has opened the review."""
+        return not self.compared_cluster and not self.may_lack_leaked_keys
+
+
+RESTORE_REVIEWS = Declaration[RestoreReview](
+    kind=keys.RESTORE_REVIEW,
+    title="Reviews of restores",
+    entry_type=RestoreReview,
+    layout=RecordPerKey(),
+    sharing=ShareValues("restore-review/"),
+    retention=Retention("Until the review is complete"),
+    references=HISTORY,
+)
+
+
+# By owner and name: the keys of the revoked certificates.
+HELD_NAMES = Declaration[list[str]](
+    kind=keys.HELD_NAMES,
+    title="Names on hold after a restore",
+    entry_type=Codec(lambda _key, value: msgspec.json.decode(value, type=list[str])),
+    layout=GrowingShards(),
+    sharing=ShareValues("restore-hold/"),
+    retention=Retention("Until the review of the restore is completed"),
+    references=STANDALONE,
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
+class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
+    """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
+
+    inventory: Inventory | None = None
+    unrelated_inventory: Inventory = {}  # of data with another cluster ID, which shows only what the restore erases
+    compared_cluster: str = ""
+    unreviewed_entries: tuple[RestoredEntries, ...] = ()  # of an earlier restore of the same cluster
+    later_revocations: frozenset[str] = frozenset()  # serial numbers that a private CA revoked after the backup
+    unreadable_fact_paths: tuple[str, ...] = ()  # the backup may lack what these records held
+
+
+async def read_overwritten_state(
+    storage: Storage, prefix: str, token_prefix: str, backup_cluster: str, *, is_same_cluster: bool
+) -> OverwrittenState:
+    """Read what the review needs from the data that a restore is about to erase. Raises the errors of storage."""
+    unreviewed_entries: tuple[RestoredEntries, ...] = ()
+    inventory = {
+        **await _read_reviewed_entries(storage, prefix),
+        **await read_certificates_and_tokens(storage, prefix, token_prefix),
+    }
+    if not is_same_cluster:  # a restore changes the cluster's ID, but its open review has the original ID
+        review = (await StoredCollection(RESTORE_REVIEWS, storage, prefix).read_all()).entries.get(REVIEW_KEY)
+        if review is None or not backup_cluster or review.compared_cluster != backup_cluster:
+            return OverwrittenState(unrelated_inventory=inventory)
+        unreviewed_entries = review.entries
+    return OverwrittenState(
+        inventory=inventory,
+        compared_cluster=backup_cluster,
+        unreviewed_entries=unreviewed_entries,
+    )
+
+
+def _list_reviewed_declarations() -> list[Declaration[Any]]:
+    return [declaration for declaration in list_declarations() if declaration.kind is not keys.RESTORE_REVIEW]
+
+
+async def _read_reviewed_entries(storage: Storage, prefix: str) -> Inventory:
+    declarations = _list_reviewed_declarations()
+    with suppress(Conflict):  # the inventory names damaged records
+        await copy_kept_entries(storage, prefix, declarations)
+    return await read_inventory(storage, prefix, declarations)
+
+
+async def _list_changes(
+    storage: Storage, prefix: str, token_prefix: str, overwritten: OverwrittenState
+) -> list[RestoredEntries]:
+    """Compare restored storage with the overwritten data. Without such data, the nodes list certificates and tokens."""
+    entries = await _read_reviewed_entries(storage, prefix)
+    if overwritten.inventory is None and not overwritten.unrelated_inventory:
+        return compare_inventories(None, entries)
+    restored = {**entries, **await read_certificates_and_tokens(storage, prefix, token_prefix)}
+    if overwritten.inventory is not None:
+        return compare_inventories(overwritten.inventory, restored)
+    differences = compare_inventories(overwritten.unrelated_inventory, restored)
+    return [*compare_inventories(None, entries), *(group for group in differences if group.change == "lost")]
+
+
+async def record_restore(
+    storage: Storage, prefix: str, token_prefix: str, now: datetime, overwritten: OverwrittenState | None = None
+) -> None:
+    """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
+    await _stop_restored_activity(storage, prefix)
+    overwritten = overwritten or OverwrittenState()
+    await edit_kept_entries(storage, prefix, list_declarations(), drop_successful_results)
+    reviews = OfflineCollection(RESTORE_REVIEWS, storage, prefix)
+    restored_reviews = await reviews.read_all()
+    for path in restored_reviews.unreadable_paths:  # damage must not prevent the new review
+        await storage.purge(path)
+    earlier = restored_reviews.entries.get(REVIEW_KEY)  # a review that was open at the time of the backup
+    review = earlier or RestoreReview(restored_at=now)
+    changes = await _list_changes(storage, prefix, token_prefix, overwritten)
+    if overwritten.unreadable_fact_paths:
+        changes.append(RestoredEntries.from_names(_UNREADABLE_FACTS_TITLE, "lost", overwritten.unreadable_fact_paths))
+    unknown_serials = overwritten.later_revocations
+    if unknown_serials:
+        restored = await read_certificates_and_tokens(storage, prefix, token_prefix)
+        unknown_serials -= list_serials(restored)
+        # The PKI engine may still list these revocations, so no node would notice that the backup lacks them.
+        holds = find_holds(restored, overwritten.later_revocations)
+        await edit_kept_entries(storage, prefix, [HELD_NAMES], partial(_add_holds, holds))
+    review = replace(
+        review,
+        restored_at=now,
+        token_ids=None,
+        unknown_serials=tuple(sorted(unknown_serials.union(review.unknown_serials))[:MAX_LISTED_SERIALS]),
+        entries=merge_entries(
+            [*review.entries, *combine_consecutive_restores(overwritten.unreviewed_entries, changes)]
+        ),
+        compared_cluster=overwritten.compared_cluster,
+        may_lack_leaked_keys=review.may_lack_leaked_keys or overwritten.inventory is None,
+    )
+    await reviews.edit(REVIEW_KEY, lambda _earlier: review)
+    segments = AuditSegmentStore(storage, prefix)
+    last_entry_at = await segments.read_last_entry_time(await segments.read_head())
+    gap = build_gap_entry(last_entry_at, to_unix_milliseconds(now), "storage was restored")
+    await AuditInbox(storage, prefix).submit_batch([gap])
+
+
+def _add_holds(holds: Mapping[str, set[str]], entries: MapEntries) -> MapEntries:
+    merged = dict(entries)
+    for hold_key, certificate_keys in holds.items():
+        map_key = get_kept_prefix(HELD_NAMES) + hold_key
+        earlier = HELD_NAMES.decode(hold_key, entries.get(map_key, "[]").encode()) or []
+        merged[map_key] = HELD_NAMES.encode(hold_key, sorted({*earlier, *certificate_keys})).decode()
+    return merged
+
+
+def open_fence_store(storage: Storage, prefix: str) -> FenceRecordStore:
+    """Return the store of the fence record and the storage identity, for a command."""
+    return FenceRecordStore(storage, keys.FENCE.build_path(prefix), keys.IDENTITY.build_path(prefix))
+
+
+async def announce_restore(
+    storage: Storage, prefix: str, previous: StorageIdentity | None, previous_version: int
+) -> None:
+    """Tell running nodes which state a snapshot has replaced. Raises the errors of storage, including StaleVersion."""
+    await _stop_restored_activity(storage, prefix)
+    if previous is None or previous.format < formats.STORAGE_GENERATIONS:
+        return  # the nodes still compare versions, as after a restore of Vault
+    try:
+        restored, version = await open_fence_store(storage, prefix).read_identity()
+    except ValueError:  # the nodes report the damage, and refuse this storage
+        return
+    if restored is not None and restored.id == previous.id:
+        announced = replace(
+            restored,
+            generation=max(restored.generation, previous.generation) + 1,
+            overwritten=previous.overwritten or (previous.generation, previous_version),
+        )
+        await storage.put(keys.IDENTITY.build_path(prefix), identity_to_json(announced), expected=version)
+
+
+async def record_restore_under_running_nodes(storage: Storage, prefix: str, started_at: datetime) -> None:
+    """Open a review, in case the nodes stop before they notice a restored snapshot. Raises the errors of storage.
+
+    Call `announce_restore` first. A leader with a current copy replaces this review with the exact differences.
+    """
+    entries = compare_inventories(None, await read_inventory(storage, prefix, _list_reviewed_declarations()))
+    paths = await storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
+    certificate_ids = filter(None, (keys.parse_certificate_path(prefix, path) for path in paths))
+    certificate_keys = {certificate_id.key for certificate_id in certificate_ids}
+    if certificate_keys:
+        entries.append(RestoredEntries.from_names(CERTIFICATES_TITLE, "unknown", certificate_keys))
+
+    def open_review(earlier: RestoreReview | None) -> RestoreReview:
+        if earlier is not None and earlier.restored_at >= started_at:
+            return earlier
+        review = earlier or RestoreReview(restored_at=started_at)
+        return replace(
+            review,
+            restored_at=started_at,
+            token_ids=None,
+            entries=merge_entries([*review.entries, *entries]),
+        )
+
+    await OfflineCollection(RESTORE_REVIEWS, storage, prefix).edit(REVIEW_KEY, open_review)
+
+
+async def _stop_restored_activity(storage: Storage, prefix: str) -> None:
+    """As the first step after any restore, stop everything that may have been stopped since the data was saved."""
+    operations = OfflineCollection(BULK_OPERATIONS, storage, prefix)
+    contents = await operations.read_all()
+    for key, operation in contents.entries.items():
+        if operation.state is BulkOperationState.RUNNING:
+            paused = operation.transition_to(BulkOperationState.PAUSED, operation.since + 1)  # the newer version
+            await operations.merge_entries({key: BULK_OPERATIONS.encode(key, paused, contents.encoded[key])})
+    await end_sessions_and_install_commands(storage, prefix)
+
+
+async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:
+    """End all sessions and install commands, because the restored data doesn't show which of them had ended."""
+    for kind in keys.list_record_kinds(keys.OnRestore.ERASE):
+        for path in await list_record_paths(storage, prefix, kind):
+            await storage.purge(path)

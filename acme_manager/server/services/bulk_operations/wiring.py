@@ -1,0 +1,70 @@
+"""Creates the services for bulk operations, and registers the background tasks."""
+
+from __future__ import annotations
+
+from acme_manager.server.issuance.metrics import IssuanceMetrics
+from acme_manager.server.services.bulk_operations.actions import BulkOperations
+from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
+from acme_manager.server.services.bulk_operations.preview import BulkOperationPreviewer
+from acme_manager.server.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
+from acme_manager.server.services.certificates.wiring import CertificateServices
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.server.services.orders.open_orders import OpenOrders
+from acme_manager.server.services.renewal.renewals import RenewalScheduler
+from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_IDLE_INTERVAL_SECONDS = 60.0  # if no operation and none of their certificates changes
+
+
+def build_bulk_operations(
+    deps: NodeDeps,
+    lifecycle: CertificateServices,
+    open_orders: OpenOrders,
+    renewals: RenewalScheduler,
+    budgets: CaRateLimitBudgets,
+    reports: HostReportRegistry,
+    impact: ImpactAnalyzer,
+) -> BulkOperations:
+    """Build the bulk operation services, and register their runner on the leader."""
+    context = deps.context
+    tasks = deps.tasks
+    previewer = BulkOperationPreviewer(
+        deps=deps,
+        authorization=lifecycle.authorization,
+        budgets=budgets,
+        impact=impact,
+        seconds_per_order=IssuanceMetrics.for_registry(context.registry).get_mean_order_seconds,
+        is_in_agent_config=lambda certificate: any(
+            installed.listed for _, installed in reports.hosts_with_certificate(certificate.id)
+        ),
+    )
+    drills = ReplacementDrills(state=deps.state, reports=reports, clock=context.clock)
+    operations = BulkOperations(
+        deps=deps,
+        take_over=lifecycle.actions.take_over,
+        previewer=previewer,
+        drills=drills,
+        is_undeployed=reports.has_unconfirmed_deployment,
+    )
+    runner = BulkOperationRunner(
+        deps=deps,
+        lifecycle=lifecycle,
+        operations=operations,
+        open_orders=open_orders,
+        renewals=renewals,
+        revocation_queue=BulkRevocationQueue(deps=deps, lifecycle=lifecycle),
+        reports=reports,
+        progress_gauge=BulkOperationRunner.register_progress_gauge(context.registry),
+    )
+    tasks.add_subscriptions(
+        operations.progress_trackers.watch_state,
+        lambda: reports.watch_changes(operations.progress_trackers.mark_certificate_changed),
+    )
+    worker = tasks.on_leader.make_periodic_loop(
+        _IDLE_INTERVAL_SECONDS, "operations", runner.check_open_operations, runner.wakeup
+    )
+    tasks.on_leader.add_loops(wrap_loop_in_context(runner.run_during_leader_term, worker))
+    return operations

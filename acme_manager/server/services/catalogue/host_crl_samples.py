@@ -1,0 +1,79 @@
+"""Caches the metric samples about the CRLs on hosts, so that a scrape formats only those that have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.util.concurrency import PeriodicYielder
+from acme_manager.server.services.catalogue.sample_blocks import SampleBlocks
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.status.crls import (
+    HostCrl,
+    has_agent_stopped_reporting,
+    iter_crl_transition_times,
+    list_most_urgent_crls,
+)
+from acme_manager.server.services.runtime.transitions import TransitionSchedule
+
+
+class HostCrlSamples:
+    """The text of one metric's samples for all hosts' CRLs. `format_sample` gets a host's labels and one CRL."""
+
+    def __init__(
+        self, reports: HostReportRegistry, clock: Clock, format_sample: Callable[[Mapping[str, str], HostCrl], str]
+    ) -> None:
+        self._reports = reports
+        self._clock = clock
+        self._format_sample = format_sample
+        self._all = SampleBlocks[bytes]()  # by host key
+        self._expiring: dict[str, bytes] = {}
+        self._inputs: dict[str, object] = {}  # from which each host's samples were built: most reports change none
+        self._transitions = TransitionSchedule()
+        self._changed_hosts = set(reports.all_reports())
+        reports.add_host_listener(self._on_host_changed)
+
+    async def render(self, *, expiring_only: bool) -> list[bytes]:
+        """Return, in chunks, the lines of all samples, or only of the CRLs that expire soon or have expired."""
+        self._reports.mark_offline_hosts()
+        for key in self._transitions.pop_outdated(self._clock.now().timestamp()):
+            self._inputs.pop(key, None)
+            self._changed_hosts.add(key)
+        checkpoints = PeriodicYielder()
+        while self._changed_hosts:
+            self._refresh_host(self._changed_hosts.pop())
+            await checkpoints.yield_if_due()
+        if expiring_only:
+            return [b"".join(self._expiring.values())]
+        return self._all.render(b"".join)
+
+    def _on_host_changed(self, key: str) -> None:
+        host = self._reports.all_reports().get(key)
+        if self._all.get(key) is not None or (host is not None and host.report.crls):
+            self._changed_hosts.add(key)
+        else:
+            self._changed_hosts.discard(key)
+
+    def _refresh_host(self, key: str) -> None:
+        host = self._reports.all_reports().get(key)
+        if host is None or not host.report.crls:
+            self._all.put(key, None)
+            self._expiring.pop(key, None)
+            self._inputs.pop(key, None)
+            self._transitions.forget(key)
+            return
+        now = self._clock.now()
+        inputs = (host.report.crls, has_agent_stopped_reporting(host, now))
+        if self._inputs.get(key) == inputs:
+            return
+        self._inputs[key] = inputs
+        self._expiring.pop(key, None)
+        self._transitions.forget(key)
+        labels = {"owner": host.owner, "host": host.report.host}
+        lines = {
+            crl: self._format_sample(labels, crl).encode(errors="replace") for crl in list_most_urgent_crls(host, now)
+        }
+        self._all.put(key, b"".join(lines.values()))
+        if any(crl.expiring for crl in lines):
+            self._expiring[key] = b"".join(line for crl, line in lines.items() if crl.expiring)
+        self._transitions.track(key, iter_crl_transition_times(host), now.timestamp())

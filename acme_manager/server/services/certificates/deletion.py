@@ -1,0 +1,589 @@
+"""Deletes and revokes certificates, and dismisses failed requests."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any
+
+import attrs
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    CertificateExists,
+    CertificateNotFound,
+    Conflict,
+    EditConflict,
+    InvalidRequest,
+    IssuerUnavailable,
+    OperationInProgress,
+    StorageDenied,
+    StorageUnavailable,
+    Unavailable,
+)
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.common.ports.issuance import IssuanceStep
+from acme_manager.common.storage import keys
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
+from acme_manager.domain.relations import UNFINISHED_WORK
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.access.enrollment import HostTokenBinder
+from acme_manager.server.services.activity.attempts import DELETED, RUNNING
+from acme_manager.server.services.audit.context import acting_for, get_current_origin
+from acme_manager.server.services.certificate_store.archive import (
+    Deletion,
+)
+from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
+from acme_manager.server.services.certificate_store.versions import (
+    CertificateVersion,
+    LoadedVersion,
+    serials_in_use_by_acme_clients,
+)
+from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.collections.collection import Collection
+from acme_manager.server.services.collections.declaration import Declaration, Retention
+from acme_manager.server.services.collections.layouts import RecordPerKey
+from acme_manager.server.services.orders import changes
+from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.preflight.validation import check_token_may_modify
+from acme_manager.server.services.revocation.revocation import (
+    REVOCATION_ERRORS,
+    RevocationService,
+    is_revocation_refused,
+)
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job
+
+_log = structlog.get_logger(__name__)
+
+_RENEWAL_PERIOD_FRACTION = 0.4  # the last part of a certificate's lifetime
+_CA_RETRY_SECONDS = 60.0
+_RUNNING_JOB_TIMEOUT_SECONDS = 5.0  # wait for another job on a revoked certificate
+_MAX_PENDING_AGE_MS = 86_400_000  # one day
+
+
+class RemovalKind(enum.Enum):
+    """How a certificate has left storage."""
+
+    DELETED = enum.auto()  # or transferred
+    REVOKED = enum.auto()  # and deleted
+    MANUAL = enum.auto()  # not through this server
+
+
+class PendingDeletion(msgspec.Struct, frozen=True, kw_only=True):
+    """A pending deletion with revocation, of the certificate with this serial number and of no later version.
+
+    It is stored before the CA is contacted, so that the next leader can finish it. Otherwise a revoked certificate
+    could still be served as valid.
+    """
+
+    certificate: str  # CertificateId.key
+    serial: str
+    reason: RevocationReason | None = None
+    at: int  # when it began, in Unix milliseconds
+    origin: AuditOrigin = SYSTEM_ORIGIN
+
+    @property
+    def id(self) -> CertificateId:
+        """The identity of the certificate."""
+        return CertificateId.from_key(self.certificate)
+
+
+class PendingSerialRevocation(PendingDeletion, frozen=True, kw_only=True):
+    """A pending revocation of one serial number, stored for the same reason. See `DeletionService.revoke_version`."""
+
+    key_compromised: bool = msgspec.field(name="key_known")  # whether the private key may be compromised
+
+
+PENDING_DELETIONS = Declaration[PendingDeletion](
+    kind=keys.DELETION,
+    title="Deletions in progress",
+    entry_type=PendingDeletion,
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("Until finished; a new leader resumes them within a day"),
+    references=UNFINISHED_WORK,
+)
+PENDING_REVOCATIONS = Declaration[PendingSerialRevocation](
+    kind=keys.REVOCATION,
+    title="Revocations in progress",
+    entry_type=PendingSerialRevocation,
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("Until finished; a new leader resumes them within a day"),
+    references=UNFINISHED_WORK,
+)
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class DeletionService:
+    """Deletes and revokes certificates and their earlier versions."""
+
+    certificates: CertificateService
+    deps: NodeDeps
+    issuing: IssuanceService
+    token_binder: HostTokenBinder
+    pending_deletions: Collection[PendingDeletion]
+    pending_serial_revocations: Collection[PendingSerialRevocation]
+
+    @property
+    def revocations(self) -> RevocationService:
+        """The service that revokes versions and finds those that are still valid."""
+        return self.issuing.open_orders.revocations
+
+    async def revoke_replaced_versions(self, id: CertificateId, caller: Token | None = None) -> None:
+        """Revoke the versions that a certificate has replaced, for its owner or (None) for an administrator.
+
+        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable, and Conflict if a version
+        stays valid because its issuer is missing.
+        """
+        await self.certificates.wait_until_current(id)
+        id = self.certificates.get_for_change(id, caller).id
+        revoke = self.revocations.revoke_replaced
+        await self.deps.jobs.run_or_join(id.key, "revoke earlier", lambda _: revoke(id, RevocationReason.superseded))
+        copies = await self.revocations.read_own_versions(id)
+        missing_issuers = {copy.info.issuer for copy in copies if copy.info.unrevoked} - {*self.deps.issuers.names()}
+        if missing_issuers:
+            raise Conflict(
+                f"earlier versions of {shorten_id(id.key)} are still valid, because their issuer "
+                f"'{min(missing_issuers)}' is no longer configured. Add that issuer again "
+                "(needs administrator rights). The revocation is retried hourly"
+            )
+
+    async def revoke_other_serials(
+        self, id: CertificateId, serials: AbstractSet[str], reason: RevocationReason | None
+    ) -> bool:
+        """As the leader, revoke the given serial numbers among a record's non-current certificates.
+
+        Return True if any was revoked. Revocations that fail at the CA are queued for a retry. Raises
+        OperationInProgress, StorageUnavailable, StorageDenied.
+        """
+
+        async def revoke_and_republish(_job: Job[bool]) -> bool:
+            if not await self.revocations.revoke_other_serials(id, serials, reason):
+                return False
+            # Rewriting the record drops the revoked serials from it, and informs every node.
+            with suppress(CertificateNotFound):
+                await self.certificates.modify_record(id, lambda stored: stored)
+            return True
+
+        return await self.deps.jobs.run_or_join(id.key, ("revoke", frozenset(serials)), revoke_and_republish)
+
+    async def delete(
+        self,
+        id: CertificateId,
+        *,
+        revoke: bool,
+        reason: RevocationReason | None = None,
+        versions: Container[str] | None = None,
+        caller: Token | None = None,
+        wait: bool = True,
+        actor: str = "",
+        purpose: str = "",
+    ) -> None:
+        """Delete a certificate, for its owner or (None) for an administrator; with `revoke`, revoke it first.
+
+        Without `wait`, return once the job has started: by then the certificate is deleted, unless it has to be
+        revoked. `versions` is as for `CertificateService.update`. Raises CertificateNotFound (without `wait`, also if
+        only deleted versions are left), NameNotAllowed, Outdated.
+
+        `actor` and `purpose` name the caller in the list of deleted certificates.
+        """
+        deletion = Deletion(at=to_unix_milliseconds(self.deps.clock.now()), actor=actor, purpose=purpose)
+        build_work = partial(
+            self._build_deletion_work, id, caller, deletion, revoke=revoke, reason=reason, versions=versions, wait=wait
+        )
+        if wait:
+            await self.certificates.validate_and_run(id, build_work)
+        else:
+            await self.certificates.validate_and_start(id, build_work)
+
+    async def revoke_deleted(
+        self, id: CertificateId, deletion_id: str, caller: Token | None, reason: RevocationReason | None
+    ) -> Certificate:
+        """Revoke and return one deleted certificate, also if another certificate has its ID.
+
+        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, and the errors of Revoker.revoke.
+        """
+        await self.certificates.wait_until_current(id)
+        id = self.certificates.resolve_id(id)
+
+        async def authorize_and_revoke(_job: Job[Certificate]) -> Certificate:
+            deleted = await self.revocations.archiver.collect_deleted(id)
+            archived = next((archived for archived in deleted if archived.has_deletion_id(deletion_id)), None)
+            current = self.deps.state.certificates.get(id.key)
+            if archived is None or (current is not None and archived.is_version_of(current)):
+                raise CertificateNotFound(id.key)
+            if caller is not None:
+                check_token_may_modify(caller, archived.stored.certificate)
+            all_versions = await self.revocations.read_all_versions(id)
+            versions = select_archived_versions(archived, all_versions, is_id_taken=current is not None)
+            last = self.revocations.versions.wrap_stored_version(archived.version, archived.stored)
+            # The last version goes last: its revocation ends the deletion ID, which a retry needs.
+            for version in {version.info.serial: version for version in versions if version.info.valid}.values():
+                if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
+                    await self.revocations.revoke_versions(id, [version], reason)
+            await self.revocations.revoke_versions(id, [attrs.evolve(last, has_copy=True)], reason)
+            await self.revocations.versions.destroy_versions(id, versions)
+            return archived.stored.certificate
+
+        signature = ("revoke deleted", deletion_id, caller.id if caller else "", reason)
+        return await self.deps.jobs.run_or_join(id.key, signature, authorize_and_revoke)
+
+    async def revoke_version(
+        self, version: LoadedVersion, reason: RevocationReason | None, *, key_compromised: bool
+    ) -> bool:
+        """Revoke exactly one version, found by its serial number. Return True if it was valid until now.
+
+        If it is the current certificate, the next version in use takes its place; if there is none, the certificate is
+        deleted. With `key_compromised`, it is kept and marked as revoked instead, so that its owner is notified. Raises
+        the errors of Revoker.revoke.
+        """
+        assert version.stored is not None, "what has a serial number can be read"
+        id = version.stored.certificate.id
+        serial = version.info.serial
+        at = to_unix_milliseconds(self.deps.clock.now())
+        pending = PendingSerialRevocation(
+            certificate=id.key,
+            serial=serial,
+            reason=reason,
+            at=at,
+            key_compromised=key_compromised,
+            origin=get_current_origin(),
+        )
+        # The job has a separate key, so it can run during an order.
+        job_key = keys.REVOCATION.build_path(self.deps.certificate_prefix, id, serial)
+        await self.deps.jobs.wait_until_admitted(id.key)
+        return await self.deps.jobs.start_or_join(
+            job_key, (reason, key_compromised), lambda _: self._run_serial_revocation(version, pending)
+        ).wait_for_result()
+
+    async def finish_pending_revocations(self) -> None:
+        """Finish the revocations of single versions that a leader's death or a storage failure interrupted.
+
+        Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
+        """
+        for key, pending in (await self.pending_serial_revocations.stored.read_all_or_skip()).items():
+            if self.deps.jobs.is_running(self.pending_serial_revocations.stored.locate_path(key)):
+                continue
+            matches = (
+                await self.revocations.find_by_serial(pending.serial, [pending.id]) if self._is_recent(pending) else ()
+            )
+            version = next(
+                (match for match in matches if match.stored and match.stored.certificate.id == pending.id), None
+            )
+            if version is None:
+                await self.pending_serial_revocations.delete(key)
+            else:
+                with acting_for(pending.origin), suppress(*REVOCATION_ERRORS):
+                    await self._run_serial_revocation(version, pending, is_retry=True)
+
+    def _build_deletion_work(
+        self,
+        id: CertificateId,
+        caller: Token | None,
+        deletion: Deletion,
+        *,
+        revoke: bool,
+        reason: RevocationReason | None,
+        versions: Container[str] | None,
+        wait: bool,
+    ) -> CertificateJobSpec[None]:
+        signature = ("delete", revoke, reason)
+        try:
+            current = self.certificates.get_for_change(id, caller)
+        except CertificateNotFound:
+            id = self.certificates.resolve_id(id)
+            self._reject_deletion_during_first_order(id, caller)
+            may_revoke_deleted = revoke and wait and versions is None
+            if not may_revoke_deleted or self.issuing.store.exists(id) or self.deps.jobs.is_running(id.key):
+                raise
+            work = partial(self._revoke_deleted_certificate, id, caller, reason=reason)
+            return CertificateJobSpec(id=id, signature=signature, run=work, reason=REVOKE_AND_DELETE_REASON, quiet=True)
+        if versions is not None and current.version not in versions:
+            raise EditConflict(current.version)
+        if caller is not None:
+            self.certificates.authorization.takeover.check_deletion(
+                caller, current, is_key_compromised=revoke and reason is RevocationReason.keyCompromise
+            )
+        id = current.id
+        return CertificateJobSpec(
+            id=id,
+            signature=signature,
+            run=partial(self._record_and_run_deletion, current, reason=reason)
+            if revoke
+            else partial(self._delete_without_revoking, id, deletion),
+            reason=REVOKE_AND_DELETE_REASON,
+            quick=not revoke,
+            supersedes=True,
+        )
+
+    def _reject_deletion_during_first_order(self, id: CertificateId, caller: Token | None) -> None:
+        """Raise OperationInProgress if a certificate is about to exist. Callers take "not found" for "deleted"."""
+        if self.issuing.store.exists(id) or not self.deps.jobs.is_running(id.key):
+            return
+        attempts = self.certificates.get_visible_attempts(id, caller.read_access if caller else ALL_CERTIFICATES)
+        if attempts and attempts[0].get("outcome") == RUNNING and attempts[0].get("reason") != REVOKE_AND_DELETE_REASON:
+            raise OperationInProgress(
+                f"nothing was deleted, because the first order of {shorten_id(id.key)} is still in progress: delete "
+                "the certificate once it has been issued"
+            )
+
+    async def finish_pending_deletions(self) -> None:
+        """Start background jobs for the unfinished deletions with revocation.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
+        for pending in (await self.pending_deletions.stored.read_all_or_skip()).values():
+            if not self.deps.jobs.is_running(pending.id.key):
+                work = partial(self._finish_deletion, pending)
+                self.deps.jobs.start_or_join(pending.id.key, ("delete", True, pending.reason), work)
+
+    async def resume_deletions(self) -> None:
+        """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
+        await self.finish_pending_deletions()
+        # These attempts were recorded before format 11.
+        for id in await self.issuing.attempts.find_interrupted_after_step(
+            REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED
+        ):
+            newest = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
+            if not self.deps.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
+                self.deps.jobs.start_or_join(
+                    id.key, ("delete", True, None), partial(self._revoke_and_delete, id, reason=None)
+                )
+
+    async def find_removal_kind(self, id: CertificateId) -> RemovalKind:
+        """Return how a certificate that is missing from storage was most likely removed.
+
+        A deletion without revocation saves a copy, a revocation destroys the versions, and a transfer purges the
+        secret. Raises StorageUnavailable.
+        """
+        try:
+            versions = await self.revocations.read_all_versions(id)
+        except StorageDenied:
+            return RemovalKind.MANUAL
+        versions = [version for version in versions if not version.is_predecessor]
+        if not versions or any(version.has_copy and not version.info.unrevoked for version in versions):
+            return RemovalKind.DELETED
+        return RemovalKind.REVOKED if versions[0].info.destroyed else RemovalKind.MANUAL
+
+    async def dismiss_failed_request(
+        self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES
+    ) -> None:
+        """As the leader, dismiss a failed request to create or edit a certificate.
+
+        Raises CertificateNotFound if the caller can see no such request, OperationInProgress, CertificateExists,
+        NotLeader, and StorageUnavailable if the record of its order can't be removed.
+        """
+        id = self.certificates.resolve_id(id)
+        if not self.certificates.get_visible_attempts(id, access):
+            self.certificates.get_metadata(id, access)
+        if self.deps.state.certificates.get(id.key) is not None:
+            await self.certificates.dismiss_failed_edit(id)
+            return
+        if self.deps.jobs.is_running(id.key) and not self.deps.jobs.is_waiting_for_ca(id.key):
+            raise OperationInProgress
+        await self.deps.jobs.wait_until_open()
+        # Not `run`: a new leader would resume the order before it accepts requests.
+        await self.deps.jobs.start_or_join(
+            id.key, "dismiss", partial(self._withdraw_order_and_attempts, id), supersedes=True
+        ).wait_for_result()
+
+    async def _delete_without_revoking(self, id: CertificateId, deletion: Deletion, _job: Job[None]) -> None:
+        await self.issuing.open_orders.withdraw(id)
+        await self.token_binder.prepare_for_replacement(id)
+        async with self.deps.jobs.record_locks.hold(id.key):
+            await self.revocations.save_copies_for_revocation(id, include_current=True)
+            await self.revocations.archiver.archive_before_deletion(id, deletion)
+            await self.issuing.store.delete(id)
+
+    async def _record_and_run_deletion(
+        self, current: Certificate, job: Job[None], *, reason: RevocationReason | None
+    ) -> None:
+        """Revoke and delete a certificate. If this leader dies meanwhile, the next one finishes that."""
+        at = to_unix_milliseconds(self.deps.clock.now())
+        pending = PendingDeletion(
+            certificate=current.id.key, serial=current.serial, reason=reason, at=at, origin=get_current_origin()
+        )
+        if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
+            await self.pending_deletions.edit(pending.certificate, lambda _: pending)
+        async with self._removing_record_afterwards(self.pending_deletions, pending.certificate):
+            await self._revoke_and_delete(pending.id, job, reason=reason)
+
+    async def _finish_deletion(self, pending: PendingDeletion, job: Job[None]) -> None:
+        """Finish a deletion that an earlier leader started, or remove its record if that is obsolete."""
+        current, _ = await self.issuing.store.read_version(pending.id)
+        if current is None and self.issuing.store.exists(pending.id):  # only the publication is missing
+            self.deps.state.unpublish_certificate(pending.id.key, revoked=True)
+        if current is None or current.certificate.serial != pending.serial or not self._is_recent(pending):
+            return await self.pending_deletions.delete(pending.certificate)
+        while True:
+            with acting_for(pending.origin), suppress(IssuerUnavailable):
+                async with self._removing_record_afterwards(self.pending_deletions, pending.certificate, is_retry=True):
+                    return await self._revoke_and_delete(pending.id, job, reason=pending.reason)
+            await trio.sleep(_CA_RETRY_SECONDS)
+
+    def _is_recent(self, pending: PendingDeletion) -> bool:
+        return to_unix_milliseconds(self.deps.clock.now()) < pending.at + _MAX_PENDING_AGE_MS
+
+    @asynccontextmanager
+    async def _removing_record_afterwards(
+        self, records: Collection[Any], key: str, *, is_retry: bool = False
+    ) -> AsyncIterator[None]:
+        """Remove a pending record when the block ends, unless the action has to be retried.
+
+        A retry is needed if storage fails, or if the CA does not respond to a retry: it may have revoked already.
+        """
+        failure = None
+        try:
+            yield
+        except AcmeManagerError as error:
+            if isinstance(error, StorageUnavailable) or (is_retry and not is_revocation_refused(error)):
+                raise
+            failure = error
+        with suppress(Unavailable):  # a later run removes it
+            await records.delete(key)
+        if failure is not None:
+            raise failure
+
+    async def _revoke_and_delete(
+        self,
+        id: CertificateId,
+        _job: Job[None],
+        *,
+        reason: RevocationReason | None,
+        versions: Sequence[LoadedVersion] = (),
+    ) -> None:
+        with self.issuing.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
+            if not versions:
+                versions = await self.revocations.read_own_versions(id)
+                versions = [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
+            await self.revocations.revoke_versions(id, versions, reason)
+            await self.issuing.open_orders.withdraw(id)
+            await self.token_binder.prepare_for_replacement(id)
+            async with self.deps.jobs.record_locks.hold(id.key):
+                await self.revocations.versions.destroy_versions(id, versions)
+                # If the newest version was already destroyed, an earlier leader has revoked it.
+                is_revoked = any(version.stored is not None or version.info.destroyed for version in versions[:1])
+                await self.issuing.store.delete(id, revoked=is_revoked)
+
+    async def _run_serial_revocation(
+        self, version: LoadedVersion, pending: PendingSerialRevocation, *, is_retry: bool = False
+    ) -> bool:
+        assert version.stored is not None, "see revoke_one"
+        key = keys.REVOCATION.build_key(pending.id, pending.serial)
+        if not is_retry:
+            await self.pending_serial_revocations.edit(key, lambda _: pending)
+        async with self._removing_record_afterwards(self.pending_serial_revocations, key, is_retry=is_retry):
+            was_valid = await self.revocations.revoker.revoke(
+                version.stored, pending.reason, key_compromised=pending.key_compromised
+            )
+            await self._update_record_after_revocation(version, pending.id, key_compromised=pending.key_compromised)
+        return was_valid
+
+    async def _update_record_after_revocation(
+        self, version: LoadedVersion, id: CertificateId, *, key_compromised: bool
+    ) -> None:
+        """Mark, replace or delete a revoked version, if it is the current certificate."""
+        serial = version.info.serial
+        if version.has_copy:
+            await self.revocations.unrevoked.remove_copy(id, serial)
+        with trio.move_on_after(_RUNNING_JOB_TIMEOUT_SECONDS), suppress(AcmeManagerError):
+            await self.certificates.wait_for_order(id)  # it may be storing this version, or its successor
+        successor = None if key_compromised else await self._find_successor_in_use(id, version.info)
+        current = self.deps.state.certificates.get(id.key)
+        if current is None or current.serial != serial:  # perhaps since a moment ago
+            return
+        if key_compromised or successor is not None:
+            await self._replace_or_mark_revoked(id, serial, successor)
+        else:
+            with suppress(CertificateNotFound, OperationInProgress):  # a new version is being ordered
+                await self.delete(id, revoke=False)
+
+    async def _find_successor_in_use(self, id: CertificateId, revoked: CertificateVersion) -> StoredCertificate | None:
+        """Return the newest version that an ACME client most likely still uses, to be shown as the current one.
+
+        Many clients don't say which certificate they replace, but renew in the last third of its lifetime.
+        """
+        versions = await self.revocations.read_own_versions(id)
+        in_use = serials_in_use_by_acme_clients(versions)
+        renewed = {version.info.serial for version in versions if _was_due_for_renewal(version.info, revoked)}
+        serials = in_use - renewed
+        for version in versions:
+            if version.info.serial in serials and not version.info.destroyed:
+                return version.stored
+        return None
+
+    async def _replace_or_mark_revoked(
+        self, id: CertificateId, serial: str, successor: StoredCertificate | None
+    ) -> None:
+        """Replace a revoked current certificate with `successor`, or mark it as revoked if there is no successor."""
+        if successor is None and self.deps.ring.get_data_format() < formats.REVOCATIONS:
+            return  # older nodes would lose the mark
+
+        def apply_replacement(current: StoredCertificate) -> StoredCertificate | None:
+            if current.certificate.serial != serial or current.certificate.revoked_at:
+                return None
+            now = to_unix_milliseconds(self.deps.clock.now())
+            if successor is None:
+                changed = replace(current.certificate, revoked_at=now)
+            else:
+                changed = changes.apply_metadata_edits(
+                    successor.certificate, successor.certificate, current.certificate
+                )
+            return attrs.evolve(successor or current, certificate=replace(changed, updated_at=now))
+
+        with suppress(CertificateNotFound):
+            await self.certificates.modify_record(id, apply_replacement)
+
+    async def _revoke_deleted_certificate(
+        self, id: CertificateId, caller: Token | None, job: Job[None], *, reason: RevocationReason | None
+    ) -> None:
+        """Revoke the deleted certificates with an unused ID, without predecessors that the caller can't see.
+
+        Raises CertificateNotFound if no version is valid.
+        """
+        access = caller.read_access if caller else ALL_CERTIFICATES
+        versions = [
+            version
+            for version in await self.revocations.read_all_versions(id)
+            if not version.is_predecessor or (version.stored and access.covers(version.stored.certificate))
+        ]
+        valid_versions = [version.stored for version in versions if version.info.valid and version.stored is not None]
+        if not valid_versions:
+            raise CertificateNotFound(id.key)
+        if caller is not None:
+            for stored in valid_versions:
+                check_token_may_modify(caller, stored.certificate)
+        await self._revoke_and_delete(id, job, reason=reason, versions=versions)
+
+    async def _withdraw_order_and_attempts(self, id: CertificateId, _job: Job[None]) -> None:
+        await self.deps.jobs.wait_until_admitted()  # the order's record is known then
+        stored = None
+        with suppress(InvalidRequest):  # the request may have failed because its ID can't be stored
+            stored, _ = await self.issuing.store.read_version(id)
+        if stored is not None:  # the previous leader completed the request
+            self.issuing.store.publish(stored)
+            raise CertificateExists(id.key)
+        await self.issuing.open_orders.withdraw(id)
+        self.issuing.attempts.delete_attempts(id)
+
+
+def _was_due_for_renewal(old: CertificateVersion, new: CertificateVersion) -> bool:
+    """Return True if `old` was about to be renewed when `new` was issued."""
+    if old.not_before is None or old.not_after is None or new.not_before is None:
+        return False
+    return new.not_before > old.not_after - (old.not_after - old.not_before) * _RENEWAL_PERIOD_FRACTION

@@ -1,0 +1,222 @@
+"""Restores deleted certificates, under their former ID or under a new name."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext, suppress
+from functools import partial
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.common.errors import (
+    CertificateExists,
+    CertificateNotFound,
+    InputRejected,
+    InvalidRequest,
+    Unavailable,
+)
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    StoredCertificate,
+    is_server_certificate,
+)
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
+from acme_manager.server.services.access.restore_review import RestoreReviews
+from acme_manager.server.services.certificate_store.archive import ArchivedCertificate
+from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
+from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
+from acme_manager.server.services.certificate_store.store import CertificateStore
+from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.certificates.pending_moves import PendingMove, PendingMoves
+from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.preflight.validation import (
+    check_certificate_name,
+    check_new_certificate_id,
+    check_token_may_modify,
+)
+from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.jobs import Job
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class RestorationService:
+    """Restores deleted certificates on the leader. Nothing is ordered, and a certificate keeps its key."""
+
+    deps: NodeDeps
+    certificates: CertificateService
+    store: CertificateStore
+    archiver: CertificateArchiver
+    removal: DeletionService
+    revocations: RevocationService
+    restore_reviews: RestoreReviews
+    version_checker: VersionChecker
+    pending_moves: PendingMoves
+
+    async def restore(
+        self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = ""
+    ) -> StoredCertificate:
+        """Restore the deleted certificate with `deletion_id`, or else the last one that had the ID.
+
+        The certificate leaves the archive last. The leader completes an interrupted restore.
+
+        Raises CertificateExists if the ID or the new name is taken, CertificateNotFound, InputRejected if the
+        certificate was revoked, InvalidRequest, NameNotAllowed, NameOnHold, OperationInProgress, Unavailable.
+        """
+        await self.certificates.wait_until_request_can_be_validated(id)
+        id = self.certificates.resolve_id(id)
+        signature = ("restore", id.key, caller.id, deletion_id, new_name)
+        work = partial(self._authorize_and_restore, id, caller, deletion_id, new_name)
+
+        async def run_job() -> StoredCertificate:
+            return await self.deps.jobs.run_or_join(id.key, signature, work)
+
+        if new_name in {"", id.name}:
+            return await run_job()
+        new_id = CertificateId(id.owner, name=new_name)
+        check_certificate_name(new_name)
+        check_new_certificate_id(new_id)
+        await self.certificates.wait_until_request_can_be_validated(new_id)
+        # A second job keeps orders away from the new ID.
+        return await self.deps.jobs.run_or_join(new_id.key, signature, lambda _: run_job())
+
+    async def _authorize_and_restore(
+        self, id: CertificateId, caller: Token, deletion_id: str, new_name: str, _job: Job[StoredCertificate]
+    ) -> StoredCertificate:
+        archived = await self._select(id, caller, deletion_id, new_name)
+        original = archived.stored.certificate
+        is_at_former_path = await self.archiver.is_at_former_path(archived)
+        uid = self._choose_uid(archived, is_at_former_path=is_at_former_path)
+        restored = replace(original, name=new_name or original.name, uid=uid)
+        is_renamed = restored.key != original.key
+        check_token_may_modify(caller, original)
+        if self.deps.state.serials.look_up(original).is_revoked:
+            raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
+        self._check_version(archived.stored)
+        self.restore_reviews.reject_held_names(None, original, original)
+        if is_renamed:
+            self._check_new_name(caller, original, restored)
+
+        stored, newest_version = await self.store.read_version(restored.id)
+        if stored is not None and stored.cert != archived.stored.cert:
+            raise CertificateExists(
+                restored.key,
+                advice=f"another certificate has the ID {shorten_id(restored.key)}. Restore the deleted certificate "
+                "under a new name",
+            )
+        authorization = self.certificates.authorization
+        if stored is None:
+            authorization.authorize_certificate(caller, restored, request_approval=True)
+        move = PendingMove(source=original.key, target=restored.key, deletion_id=archived.deletion_id)
+        with authorization.reserve_quota(restored) if stored is None else nullcontext():
+            async with self.pending_moves.record(move):
+                if stored is None:
+                    # A leftover record would make the next leader revoke the certificate.
+                    await self.removal.pending_deletions.delete(restored.key)
+                    if is_at_former_path and not is_renamed:
+                        stored = await self.store.undelete(id, archived.version)
+                    else:
+                        stored = await self._write_new_version(archived, restored, newest_version)
+                self.store.publish(stored)
+                await self._remove_from_archive(archived, stored.certificate)
+        return stored
+
+    def _choose_uid(self, archived: ArchivedCertificate, *, is_at_former_path: bool) -> str:
+        """Return the UID of a restored certificate. The UID that an ID implies belongs to the ID's last holder."""
+        original = archived.stored.certificate
+        if original.uid or self.deps.ring.get_data_format() < formats.OBJECT_IDENTITIES:
+            return original.uid
+        return original.ref.uid if is_at_former_path else archived.deletion_id
+
+    async def finish_interrupted(self, move: PendingMove) -> None:
+        """Complete a restore that has left the restored certificate in the archive."""
+        source_id = CertificateId.from_key(move.source)
+        async with self.deps.jobs.record_locks.hold(move.target):
+            stored, _ = await self.store.read_version(CertificateId.from_key(move.target))
+            if stored is None:
+                return
+            self.store.publish(stored)
+        for archived in await self.archiver.archive.find(source_id):
+            is_restored = archived.is_version_of(replace(stored.certificate, name=source_id.name))
+            if is_restored and archived.deletion_id == move.deletion_id:
+                await self._remove_from_archive(archived, stored.certificate)
+
+    async def _remove_from_archive(self, archived: ArchivedCertificate, restored: Certificate) -> None:
+        original = archived.stored.certificate
+        if restored.ref != original.ref:
+            await self._move_versions(archived, restored)
+        if restored.key == original.key:
+            with suppress(Unavailable, InvalidRequest):  # the copy expires with the certificate
+                await self.revocations.unrevoked.remove_copy(restored.id, normalize_serial(original.serial))
+        await self.archiver.archive.discard(original)
+
+    async def _select(self, id: CertificateId, caller: Token, deletion_id: str, new_name: str) -> ArchivedCertificate:
+        """Return the deleted certificate that the caller means. Raises CertificateNotFound, CertificateExists."""
+        for archived in await self.archiver.collect_deleted(id):
+            is_selected = not deletion_id or archived.has_deletion_id(deletion_id)
+            if is_selected and caller.read_access.covers(archived.stored.certificate):
+                return archived
+        existing = self.deps.state.certificates.get(id.key)
+        if existing is not None and caller.read_access.covers(existing) and not (deletion_id or new_name):
+            raise CertificateExists(id.key)
+        raise CertificateNotFound(
+            id.key, advice="no such deleted certificate can be restored. See the list of deleted certificates"
+        )
+
+    def _check_version(self, stored: StoredCertificate) -> None:
+        """Raise InputRejected for a flaw that nobody can confirm. The caller has chosen this exact version."""
+        candidate = Candidate(names=(), chain=f"{stored.cert}\n{stored.ca_issuer}")
+        blocking = self.version_checker.check(None, candidate, CONFIRMABLE_FLAWS).blocking
+        if blocking:
+            raise InputRejected(f"the certificate can't be restored, because {blocking[0].reason}")
+
+    def _check_new_name(self, caller: Token, original: Certificate, restored: Certificate) -> None:
+        """Raise InvalidRequest unless a deleted certificate can get another name."""
+        reason = ""
+        if original.acme_account:
+            reason = "its ACME client would not renew the certificate under another name"
+        elif is_server_certificate(original) or is_server_certificate(restored):
+            reason = "the names of the server's own certificates are fixed"
+        elif self.deps.state.is_key_disclosed(original):
+            reason = "its private key was exposed"
+        elif not caller.write_access.covers(restored):
+            reason = "the token has no access to a certificate with that name"
+        if reason:
+            raise InvalidRequest(
+                f"{shorten_id(original.key)} can't be restored under a new name, because {reason}: restore the "
+                "certificate under its former ID",
+                "new_name",
+            )
+        if not self.store.exists(restored.id):
+            self.certificates.reject_confusable_name(caller, restored)
+
+    async def _write_new_version(
+        self, archived: ArchivedCertificate, restored: Certificate, newest_version: int
+    ) -> StoredCertificate:
+        """Store a certificate from the archive. Its earlier versions stay revocable through their copies."""
+        certificate = replace(restored, updated_at=to_unix_milliseconds(self.deps.clock.now()), others="")
+        stored = attrs.evolve(archived.stored, certificate=certificate, issued="")
+        self.removal.issuing.attempts.delete_attempts(restored.id)  # of another certificate
+        return await self.store.write(stored, expected=newest_version)
+
+    async def _move_versions(self, archived: ArchivedCertificate, restored: Certificate) -> None:
+        """Leave nothing under the former ID or UID that could restore or revoke the certificate."""
+        original = archived.stored.certificate
+        versions = await self.revocations.read_all_versions(original.id)
+        is_id_taken = self.store.exists(original.id)
+        own_versions = select_archived_versions(archived, versions, is_id_taken=is_id_taken)
+        await self.revocations.move_copies(own_versions, restored, [normalize_serial(original.serial)])
+        if restored.key == original.key:
+            return
+        is_at_former_path = await self.archiver.is_at_former_path(archived)
+        if is_at_former_path and not any(version.has_foreign_fields for version in versions):
+            await self.store.purge(original.id)
+        else:
+            await self.revocations.versions.destroy_versions(original.id, own_versions)

@@ -1,0 +1,101 @@
+"""Adds, changes and removes monitored endpoints. A request for many endpoints takes effect completely or not at all."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+from acme_manager.common.errors import Conflict
+from acme_manager.common.storage import keys
+from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.discovery.discovered import ENDPOINT_SOURCE_TEMPLATE
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointState
+from acme_manager.domain.limits.sizes import MAX_ENDPOINT_BYTES_PER_OWNER, MAX_ENDPOINTS, MAX_ENDPOINTS_PER_OWNER
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.endpoints.budget import CheckBudget
+from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.state.tables import unavailable_as_outcome_unknown
+
+
+class EndpointStore:
+    """Changes endpoints on the leader. Methods that wait raise the errors of storage, and OutcomeUnknown."""
+
+    def __init__(
+        self,
+        deps: NodeDeps,
+        registry: EndpointRegistry,
+        discovery: DiscoveryInventory,
+        budget: CheckBudget,
+        check_requested: WakeupEvent,
+    ) -> None:
+        self._deps = deps
+        self._registry = registry
+        self._discovery = discovery
+        self._budget = budget
+        self._check_requested = check_requested
+
+    def require_capacity(self, owner: str, owner_total: int, added: int) -> None:
+        """Raise Conflict unless `added` endpoints can be added, after which the owner has `owner_total` endpoints."""
+        if self._deps.ring.get_data_format() < formats.MONITORED_ENDPOINTS:
+            raise Conflict(
+                "endpoints can't be added while some nodes run an older release, which would not check them: upgrade "
+                "all nodes first"
+            )
+        if added and owner_total > MAX_ENDPOINTS_PER_OWNER:
+            raise Conflict(f"'{owner}' can have at most {MAX_ENDPOINTS_PER_OWNER:,} endpoints: remove endpoints first")
+        if added and len(self._registry.endpoints) + added > MAX_ENDPOINTS:
+            raise Conflict(f"the server can monitor at most {MAX_ENDPOINTS:,} endpoints: remove endpoints first")
+
+    async def save(self, owner: str, endpoints: Collection[MonitoredEndpoint]) -> Mapping[str, MonitoredEndpoint]:
+        """Add or replace endpoints of an owner. Return the previous settings by key. Raises Conflict, RateLimited."""
+        by_key = {endpoint.key: endpoint for endpoint in endpoints}
+        previous: dict[str, MonitoredEndpoint] = {}
+
+        def add_endpoints(stored: dict[str, MonitoredEndpoint]) -> None:
+            previous.update({key: stored[key] for key in by_key if key in stored})
+            stored.update(by_key)
+            self.require_capacity(owner, len(stored), added=len(by_key) - len(previous))
+            if len(msgspec.json.encode(stored)) > MAX_ENDPOINT_BYTES_PER_OWNER:
+                raise Conflict(
+                    f"the endpoints of '{owner}' exceed {MAX_ENDPOINT_BYTES_PER_OWNER // 1024} KiB: remove endpoints"
+                )
+            self._budget.charge(owner, sum(endpoint != previous.get(key) for key, endpoint in by_key.items()))
+
+        keys.ENDPOINTS.build_path(self._deps.certificate_prefix, owner)  # validates the owner
+        await self._registry.settings.edit_record(owner, add_endpoints)
+        async for key, endpoint in CooperativeIterator(by_key.items()):
+            if endpoint != previous.get(key):
+                self._schedule_check(key, is_new=key not in previous)
+        return previous
+
+    async def remove(self, endpoint: MonitoredEndpoint) -> None:
+        """Remove an endpoint with its results."""
+        await self._registry.settings.delete(endpoint.key)
+        self._remove_results(endpoint.key)
+
+    async def remove_orphaned_results(self) -> dict[str, int]:
+        """Remove the results that an interrupted removal or a restore has left without their endpoint."""
+        async for key in CooperativeIterator(tuple(self._registry.states.keys())):
+            if self._registry.endpoints.get(key) is None and self._registry.settings.is_complete:
+                self._remove_results(key)
+        return {"endpoints": len(self._registry.endpoints)}
+
+    def _schedule_check(self, key: str, *, is_new: bool) -> None:
+        """Make an endpoint due. Its problems stay, because only a check can show that an edit has fixed them."""
+        state = self._registry.states.get(key)
+        if is_new or state is None or not state.problems:
+            state = EndpointState()
+        now = int(self._deps.clock.now().timestamp())
+        with unavailable_as_outcome_unknown():
+            self._registry.results.put(key, msgspec.structs.replace(state, due_at=now))
+        self._check_requested.notify()
+
+    def _remove_results(self, key: str) -> None:
+        owner, _, endpoint_id = key.partition("/")
+        with unavailable_as_outcome_unknown():
+            self._discovery.remove_source_observations(owner, ENDPOINT_SOURCE_TEMPLATE.format(endpoint_id))
+            self._registry.results.remove(key)

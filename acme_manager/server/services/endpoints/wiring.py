@@ -1,0 +1,48 @@
+"""Creates the services for monitored endpoints, and registers the background tasks."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.endpoints.budget import CheckBudget
+from acme_manager.server.services.endpoints.checker import EndpointChecker
+from acme_manager.server.services.endpoints.metrics import EndpointMetrics
+from acme_manager.server.services.endpoints.rechecks import RecheckScheduler
+from acme_manager.server.services.endpoints.recorder import EndpointCheckRecorder
+from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.endpoints.store import EndpointStore
+from acme_manager.server.services.endpoints.trust import EndpointTrustLoader
+from acme_manager.server.services.private_ca.administration import PrivateCaService
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_SCHEDULE_INTERVAL_SECONDS = 60.0
+_CLEANUP_INTERVAL_SECONDS = 3600.0
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class EndpointServices:
+    """The services that store, check and present monitored endpoints."""
+
+    registry: EndpointRegistry
+    store: EndpointStore
+    checker: EndpointChecker
+    recorder: EndpointCheckRecorder
+
+
+def build_endpoint_services(
+    deps: NodeDeps, registry: EndpointRegistry, discovery: DiscoveryInventory, private_cas: PrivateCaService
+) -> EndpointServices:
+    """Build the services, and register their background tasks."""
+    tasks = deps.tasks
+    budget = CheckBudget()
+    trust = EndpointTrustLoader(deps, private_cas)
+    recorder = EndpointCheckRecorder(deps, registry, trust, discovery)
+    checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust))
+    store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
+    deps.context.registry.register(EndpointMetrics(registry))
+    tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "endpoint list", store.remove_orphaned_results)
+    tasks.on_leader.add_periodic_worker(
+        _SCHEDULE_INTERVAL_SECONDS, "endpoint checks", checker.check_due_endpoints, checker.wakeup
+    )
+    return EndpointServices(registry=registry, store=store, checker=checker, recorder=recorder)

@@ -1,0 +1,54 @@
+"""The steps of the Get started checklist, and which steps the administrators have dismissed."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+
+from acme_manager.common.errors import Conflict
+from acme_manager.common.storage import keys
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import STANDALONE
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.layouts import GrowingShards
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+DISMISSED_STEPS = Declaration[bool](
+    kind=keys.DISMISSED_STEPS,
+    title="Dismissed steps of Get started",
+    entry_type=bool,
+    layout=GrowingShards(),
+    sharing=ShareValues("get-started/"),
+    retention=Retention("Forever"),
+    references=STANDALONE,
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
+class ChecklistStep(enum.StrEnum):
+    """A step of the checklist, in the order in which administrators do the steps."""
+
+    ISSUER = "issuer"
+    DNS = "dns"
+    CERTIFICATE = "certificate"
+    HOST = "host"
+    NOTIFICATIONS = "notifications"
+
+
+class DismissedChecklistSteps:
+    """The dismissed steps, for all administrators."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._ring = deps.ring
+        self._records = deps.collections.open(DISMISSED_STEPS)
+
+    def __contains__(self, step: ChecklistStep) -> bool:
+        return bool(self._records.table.get(step))
+
+    def update(self, steps: Iterable[ChecklistStep], *, is_dismissed: bool) -> None:
+        """Dismiss steps, or show them again. Raises Conflict, NotLeader, NoQuorum."""
+        if self._ring.get_data_format() < formats.DISMISSED_CHECKLIST_STEPS:
+            raise Conflict("the checklist can't be changed while some nodes run an older release: upgrade all nodes")
+        for step in steps:
+            self._records.put(step.value, is_dismissed)

@@ -1,0 +1,87 @@
+"""Accepts reports and removes hosts, and stores each change before it is acknowledged."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+import attrs
+
+from acme_manager.common.errors import Conflict, InvalidRequest, StaleVersion, StorageDenied
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, validate_host_report
+from acme_manager.server.services.hosts.reports.record import (
+    HostReport,
+)
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+
+_MAX_CONCURRENT_WRITES = 8
+
+
+@attrs.frozen(eq=False, kw_only=True)
+class HostChanges:
+    """Changes hosts on the leader. Methods raise the errors of storage, NotLeader and NoQuorum.
+
+    A changed report is stored before it is acknowledged: lock-outs, deletions and key renewals depend on reports, and
+    an agent repeats a report only after an hour. Each host has its own record, so deferring would save no writes.
+    """
+
+    reports: HostReportRegistry
+    on_host_removed: Callable[[str, str], None]  # receives the owner and the host name
+    _changed_keys: set[str] = attrs.field(factory=set, init=False)  # of reports that may not be stored yet
+
+    async def accept_report(
+        self,
+        owner: str,
+        report: AgentHostReport,
+        *,
+        can_see: Callable[[InstalledCertificate], bool] | None = None,
+        sender: str = "",
+    ) -> None:
+        """Call `HostReportRegistry.accept_report`, and store the report if its content or the host's tokens differ.
+
+        Raises InvalidRequest, StorageUnavailable, NotLeader, NoQuorum.
+        """
+        key = f"{owner}/{report.host}"
+        if self.reports.collection.synchronizer.needs_comparison:
+            validate_host_report(report)
+            await self._sync_host(key)  # first, because the report is merged with the host's previous report
+        previous = self.reports.all_reports().get(key)
+        self.reports.accept_report(owner, report, can_see=can_see, sender=sender)
+        current = self.reports.all_reports().get(key)
+        if current is not previous and _select_content(current) != _select_content(previous):
+            self._changed_keys.add(key)
+        if key in self._changed_keys:
+            await self._sync_host(key)
+            if _select_content(self.reports.all_reports().get(key)) == _select_content(current):
+                self._changed_keys.discard(key)
+
+    async def load_reports(self) -> dict[str, int]:
+        """Wait until this leader has read all stored reports, and return their number as a worker's statistics."""
+        await self.reports.collection.synchronizer.compare_once()
+        return {"hosts": len(self.reports.all_reports())}
+
+    async def remove_hosts(self, hosts: Collection[HostReport]) -> None:
+        """Remove hosts until they report again."""
+        await map_concurrently(self._remove_host, hosts, max_concurrency=_MAX_CONCURRENT_WRITES)
+
+    async def _remove_host(self, host: HostReport) -> None:
+        try:
+            await self.reports.collection.delete(host.key)
+        except InvalidRequest:  # a host with such a name is not in storage
+            self.reports.remove_host(host.key)
+        self.on_host_removed(host.owner, host.report.host)
+
+    async def _sync_host(self, key: str) -> None:
+        try:
+            await self.reports.collection.reread(key)
+        except StaleVersion:
+            raise
+        except (StorageDenied, Conflict):
+            pass  # a retry would fail too: the report works in memory, and the periodic flush raises an alert
+
+
+def _select_content(host: HostReport | None) -> object:
+    """Return the IDs of a host's tokens, and the part of its report whose change makes an agent send the report."""
+    if host is None:
+        return None
+    return host.senders, host.report.comparison_key

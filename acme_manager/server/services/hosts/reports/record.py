@@ -1,0 +1,228 @@
+"""The stored record of a host's latest report: its fields, its encoding, and how reports of several agents combine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from operator import attrgetter
+from typing import Any
+from zlib import crc32
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.storage import keys
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.identity import build_version_key
+from acme_manager.domain.hosts.host_report import (
+    MAX_CRLS,
+    AgentHostReport,
+    InstalledCertificate,
+    host_report_to_json,
+)
+from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
+from acme_manager.domain.relations import Relation
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds
+from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.layouts import RecordPerKey
+
+REPORT_PREFIX = "report/"  # followed by owner and host
+OFFLINE_AFTER = timedelta(days=7)  # without a report
+UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
+# A restart can move a report's time back by this much, which must not make the host unverified.
+_STORE_INTERVAL_MILLISECONDS = UNVERIFIED_AFTER / 2 // timedelta(milliseconds=1)
+_MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
+
+
+class HostReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's latest report. `at` is its arrival time, in Unix milliseconds.
+
+    `redeliver` is the time of the last redelivery request, or 0. `setbacks` are the last two times at which a reported
+    installation time went backwards. `senders` are the IDs of the tokens that sent reports for this host name, which
+    several machines can share; it is empty if an earlier release received the reports.
+    """
+
+    owner: str
+    report: AgentHostReport
+    at: int
+    size: int  # bytes in the shared map
+    earlier: Mapping[str, int] = {}  # report times, by key, of certificates that the latest sender can't see
+    redeliver: int = 0
+    setbacks: tuple[int, ...] = ()
+    senders: tuple[str, ...] = ()
+    crl_senders: Mapping[str, str] = {}  # the ID of the token that last reported each issuer's CRLs
+    keeps_stream: bool = False  # the agent runs as a service, and has had an event stream
+    disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
+
+    @property
+    def key(self) -> str:
+        """The key of the report: `<owner>/<host>`."""
+        return f"{self.owner}/{self.report.host}"
+
+    def get_version_key(self, installed: InstalledCertificate) -> str:
+        """Return the version key of an installed certificate. Agents of earlier releases report no serial number."""
+        return build_version_key(self.owner, normalize_serial(installed.serial) or installed.fingerprint)
+
+    def last_reported_at(self, installed: InstalledCertificate) -> int:
+        """Return when one of its certificates was reported last."""
+        if not self.earlier:
+            return self.at
+        return self.earlier.get(installed.build_certificate_key(self.owner), self.at)
+
+    def get_oldest_report_time(self, certificates: Iterable[InstalledCertificate]) -> int:
+        """Return the earliest of the times at which these certificates were reported last."""
+        if not self.earlier:
+            return self.at
+        return min(map(self.last_reported_at, certificates), default=self.at)
+
+    @property
+    def oldest_report_time(self) -> int:
+        """When the agent that has been silent for longest has reported, if the host has several agents."""
+        return min(self.earlier.values()) if self.earlier else self.at
+
+    def iter_transition_times(self) -> Iterator[float]:
+        """Yield the Unix times at which the host can become unverified or offline, or stop counting as duplicated."""
+        for reported_at in {self.at, *self.earlier.values()}:
+            for max_age in (UNVERIFIED_AFTER, OFFLINE_AFTER):
+                yield (reported_at + 1) / 1000 + max_age.total_seconds()
+        for setback in self.setbacks[-1:]:
+            yield (setback - MILLISECONDS_PER_DAY + 1) / 1000
+            yield (setback + MILLISECONDS_PER_DAY) / 1000
+
+
+def check_report_size(host: HostReport) -> None:
+    """Raise InvalidRequest if a report is too large."""
+    max_name_bytes = MAX_MAP_KEY_BYTES - len(f"{REPORT_PREFIX}/")
+    if len(f"{host.owner}{host.report.host}".encode()) > max_name_bytes:
+        message = f"the owner name and the host name together exceed {max_name_bytes} bytes: use a shorter host name"
+        raise InvalidRequest(message, "host")
+    size = len(encode_host_report(host))
+    if size > _MAX_REPORT_BYTES:
+        raise InvalidRequest(
+            f"the agent's status report has {size} bytes; at most {_MAX_REPORT_BYTES} are allowed per host: configure "
+            "fewer certificates in this host's agent",
+            "certificates",
+        )
+
+
+def rename_installed_certificate(report: AgentHostReport, old_key: str, renamed: Certificate) -> AgentHostReport:
+    """Return the report that an agent sends once it has followed a rename. Only `install` entries follow."""
+    keys = [installed.build_certificate_key(renamed.owner) for installed in report.certificates]
+    if renamed.key in keys:
+        return report
+    certificates = tuple(
+        attrs.evolve(installed, name=renamed.name, issuer=renamed.issuer, domain=renamed.domain)
+        if key == old_key and installed.only_installs
+        else installed
+        for key, installed in zip(keys, report.certificates, strict=True)
+    )
+    return attrs.evolve(report, certificates=certificates)
+
+
+def merge_hidden_certificates(
+    new: HostReport, hidden: Sequence[InstalledCertificate], previous: HostReport
+) -> HostReport:
+    """Return the new report plus the previously reported certificates that its sender can't see."""
+    if not hidden:
+        return new
+    certificates = sorted(
+        (*new.report.certificates, *hidden), key=lambda installed: installed.build_certificate_key(new.owner)
+    )
+    report = attrs.evolve(new.report, certificates=tuple(certificates))
+    return replace(
+        new,
+        report=report,
+        earlier={
+            installed.build_certificate_key(new.owner): previous.last_reported_at(installed) for installed in hidden
+        },
+    )
+
+
+def merge_crls_of_other_agents(new: HostReport, previous: HostReport, sender: str) -> HostReport:
+    """Return the report with the CRLs that other agents of the same host have reported.
+
+    Such a CRL is forgotten a week after its expiry, because its agent may no longer exist.
+    """
+    reported = {crl.issuer for crl in new.report.crls}
+    forget_before = from_unix_milliseconds(new.at) - OFFLINE_AFTER
+    others = [
+        crl
+        for crl in previous.report.crls
+        if crl.issuer not in reported
+        and previous.crl_senders.get(crl.issuer, sender) != sender
+        and crl.expires_at > forget_before
+    ]
+    crls = sorted([*new.report.crls, *others][:MAX_CRLS], key=attrgetter("issuer", "next_update"))
+    crl_senders = {crl.issuer: previous.crl_senders[crl.issuer] for crl in others}
+    return replace(new, report=attrs.evolve(new.report, crls=tuple(crls)), crl_senders=crl_senders)
+
+
+def has_install_time_gone_backwards(previous: AgentHostReport, new: AgentHostReport) -> bool:
+    """Return whether a certificate's reported installation time is earlier than in the previous report."""
+    previous_times = {
+        (installed.build_certificate_key(""), installed.fingerprint): installed.installed_at
+        for installed in previous.certificates
+        if installed.installed_at
+    }
+    times = (
+        (previous_times.get((installed.build_certificate_key(""), installed.fingerprint)), installed.installed_at)
+        for installed in new.certificates
+    )
+    return any(
+        datetime.fromisoformat(new_time) < datetime.fromisoformat(previous_time)
+        for previous_time, new_time in times
+        if previous_time and new_time and previous_time != new_time
+    )
+
+
+def encode_host_report(host: HostReport) -> bytes:
+    """Return a report as it is shared and stored."""
+    record = {"at": host.at, "report": host_report_to_json(host.report)}
+    optional_fields = {
+        name: getattr(host, name)
+        for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders", "keeps_stream", "disconnected_at")
+    }
+    return json.dumps(
+        record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")
+    ).encode()
+
+
+def decode_host_report(key: str, value: bytes | str) -> HostReport:
+    """Parse a report. Raises ValueError."""
+    owner, _, host = key.partition("/")
+    record = msgspec.json.decode(value, type=dict[str, Any])
+    host_report = msgspec.convert({**record, "owner": owner, "size": len(value)}, HostReport)
+    return replace(host_report, report=attrs.evolve(host_report.report, host=host))
+
+
+def _select_significant_part(host: HostReport) -> object:
+    """Return what is worth a write. That includes the report's interval, whose start differs for each host."""
+    interval = (host.at + crc32(host.key.encode())) // _STORE_INTERVAL_MILLISECONDS
+    return interval, host.senders, host.keeps_stream, host.disconnected_at, host.report.comparison_key
+
+
+HOST_REPORTS = Declaration[HostReport](
+    kind=keys.HOST,
+    title="Host reports",
+    entry_type=Codec(decode_host_report, encode_host_report),
+    layout=RecordPerKey("last"),
+    sharing=ShareValues(REPORT_PREFIX),
+    retention=Retention("Until the host is removed; at the limit of hosts, those that are offline longest are removed"),
+    references={
+        Relation.HOST_HAS_CERTIFICATE: lambda _key, host: [
+            name
+            for installed in host.report.certificates
+            for name in (installed.build_certificate_key(host.owner), host.get_version_key(installed))
+        ],
+        Relation.HOST_INSTALLS_CRLS_OF_ISSUER: lambda _key, host: [crl.issuer for crl in host.report.crls],
+        Relation.HOST_REPORTS_WITH_TOKEN: lambda _key, host: host.senders,
+    },
+    writes=Writes.PERIODIC,
+    merge=lambda stored, shared: max(shared, stored, key=attrgetter("at")),
+    significant_part=_select_significant_part,
+    is_optional=True,
+)

@@ -1,0 +1,542 @@
+"""Computes the status of a reporting host, and the deployment state of its certificates."""
+
+from __future__ import annotations
+
+import enum
+import operator
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime, timedelta
+from operator import attrgetter
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.util.paging import SortKey
+from acme_manager.domain.access.filter import CertificateAccessFilter, Owner, OwnerData
+from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.health.status_labels import (
+    EXPIRED_ON_HOST_LABEL,
+    HOST_USE_LABELS,
+    KEY_EXPOSED_ON_HOST_LABEL,
+    REVOKED_ON_HOST_LABEL,
+    UNTRUSTED_ON_HOST_LABEL,
+)
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
+from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
+from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
+from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
+from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
+from acme_manager.server.services.renewal.plans import RenewalPlanner
+from acme_manager.server.services.state.state import ClusterState
+
+
+class HostState(enum.StrEnum):
+    """The summary of a host's status, for filters and totals."""
+
+    ATTENTION = "attention"
+    OFFLINE = "offline"
+    OK = "ok"
+
+
+class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a certificate on a host. The severity is bad if clients reject the version there.
+
+    `until` is the deadline for the deployment, or the expiry of the outdated or deleted certificate that is served.
+    """
+
+    id: CertificateId
+    title: str
+    installed: InstalledCertificate
+    use: HostDeploymentStatus
+    severity: Severity = msgspec.field(name="tone")
+    until: datetime | None = None
+    revoked: bool = False  # the host still has a revoked version
+    untrusted: bool = False  # the host has a version whose chain clients reject
+    has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
+
+    @property
+    def display_state(self) -> HostDeploymentStatus:
+        """The state to display. A destination whose first delivery failed serves no outdated certificate."""
+        if self.use is HostDeploymentStatus.REFUSED and self.installed.never_delivered:
+            return HostDeploymentStatus.NOT_SERVED
+        return self.use
+
+    @property
+    def label(self) -> str:
+        """The label of the state."""
+        if self.is_expired:
+            return EXPIRED_ON_HOST_LABEL
+        if self.has_leaked_key and not self.is_rejected:
+            return KEY_EXPOSED_ON_HOST_LABEL
+        if self.untrusted and not self.revoked:
+            return UNTRUSTED_ON_HOST_LABEL
+        if self.use is HostDeploymentStatus.CURRENT and self.installed.lacks_chain and not self.revoked:
+            return "Chain not served"
+        return REVOKED_ON_HOST_LABEL if self.revoked else HOST_USE_LABELS[self.display_state]
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the version on the host is revoked or untrusted."""
+        return self.revoked or self.untrusted
+
+    @property
+    def runbook_key(self) -> str:
+        """The runbook entry for a deployment with a problem."""
+        return "revoked_in_use" if self.revoked and self.use is HostDeploymentStatus.DELETED else self.use.value
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the host has an expired version, which may be the current version."""
+        return self.is_expired_predecessor or (self.use is HostDeploymentStatus.CURRENT and self.until is not None)
+
+    @property
+    def is_expired_predecessor(self) -> bool:
+        """Whether the host has an earlier version that has expired."""
+        has_other_cause = self.is_rejected or self.has_leaked_key
+        return self.display_state.is_outdated and self.severity is Severity.BAD and not has_other_cause
+
+    @property
+    def outages(self) -> tuple[str, ...]:
+        """A name for each way in which clients fail because of a deployment that needs attention."""
+        if self.use is HostDeploymentStatus.NOT_SERVED:
+            served = self.installed.served
+            sites = served.names_with_wrong_certificate if served else ()
+            return tuple(f"{self.id.key} not served {site}" for site in sites or ("",))
+        if self.is_rejected:
+            return (f"{self.id.key} rejected",)
+        return (f"{self.id.key} expired",) if self.is_expired_predecessor else ()
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the worst status first."""
+        return _URGENCY_RANKS[self.use], self.title, self.id.key
+
+
+class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's status according to its last report. The certificates with the worst state come first."""
+
+    owner: str
+    name: str
+    version: str  # the agent's
+    reported: datetime
+    silent: bool  # offline: it has stopped reporting
+    gone: bool  # can be dismissed; see `HostEvaluator.can_dismiss_host`
+    redelivers: bool  # its agent can deliver certificates again on request
+    doubled: bool  # two machines report under this name
+    senders: Collection[str]  # the IDs of the tokens with which it reports
+    certificates: Sequence[HostDeployment]
+    foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
+    undone: Sequence[str]  # manual steps that its agent has left, with the reasons
+    crls: Sequence[HostCrl] = ()
+    serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
+    disconnected_at: datetime | None = None  # since when its agent, which ran as a service, counts as gone
+    is_token_revoked: bool = False  # all tokens with which it has reported are revoked
+
+    @property
+    def alert_key(self) -> str:
+        """The key of an alert that concerns only this host."""
+        return build_host_alert_key(self.owner, self.name)
+
+    @property
+    def deployments_by_key(self) -> Mapping[str, HostDeployment]:
+        """The deployments by certificate key; the worst one if the host reports a certificate twice."""
+        return {deployment.id.key: deployment for deployment in reversed(self.certificates)}
+
+    @property
+    def problem_deployments(self) -> Sequence[HostDeployment]:
+        """The certificates that need attention."""
+        return [deployment for deployment in self.certificates if deployment.use.needs_attention]
+
+    @property
+    def failed_verifications(self) -> Sequence[HostDeployment]:
+        """The failed probes and revoked versions. These problems outlast the agent, because services keep running."""
+        return [
+            deployment
+            for deployment in self.problem_deployments
+            if deployment.is_rejected
+            or (deployment.installed.served is not None and not deployment.installed.served.ok)
+        ]
+
+    @property
+    def deployments_without_chain(self) -> Sequence[HostDeployment]:
+        """The managed certificates that a service presents without a valid intermediate."""
+        return [
+            deployment
+            for deployment in self.certificates
+            if deployment.installed.lacks_chain and deployment.use not in _MISSING_CERTIFICATE_STATES
+        ]
+
+    @property
+    def deleted(self) -> Sequence[HostDeployment]:
+        """The certificates that the host still serves although they were deleted on the server."""
+        return [deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.DELETED]
+
+    @property
+    def unverifiable_certificates(self) -> Sequence[HostDeployment]:
+        """The certificates whose verification the agent reports as failed or incomplete."""
+        unverified = (deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.UNSEEN)
+        return [deployment for deployment in unverified if deployment.installed.unseen]
+
+    @property
+    def expiring_crls(self) -> Sequence[HostCrl]:
+        """The installed CRLs that expire soon or have expired."""
+        return [crl for crl in self.crls if crl.expiring]
+
+    @property
+    def has_managed_certificates(self) -> bool:
+        """Whether the host has a certificate or CRL of this owner: its agent may have another owner's token by now."""
+        return bool(self.crls) or any(
+            deployment.use is not HostDeploymentStatus.GONE for deployment in self.certificates
+        )
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the host has any problem."""
+        return any(
+            (
+                self.silent,
+                self.disconnected_at,
+                self.problem_deployments,
+                self.deployments_without_chain,
+                self.deleted,
+                self.doubled,
+                self.unverifiable_certificates,
+                self.undone,
+                self.expiring_crls,
+            )
+        )
+
+    @property
+    def state(self) -> HostState:
+        """The summary of the status."""
+        if self.silent:
+            return HostState.OFFLINE
+        return HostState.ATTENTION if self.needs_attention or self.severity.needs_attention else HostState.OK
+
+    @property
+    def next_step(self) -> str:
+        """The runbook's advice for the most urgent problem; empty if there is no problem."""
+        if self.is_token_revoked and self.needs_attention:
+            return load_runbook_entries()[REVOKED_ACCESS_RUNBOOK_KEY].advice
+        if self.expiring_crls:
+            return load_runbook_entries()["host CRL"].advice
+        other_problems = (
+            ("missing chain", self.deployments_without_chain),
+            ("undone", self.undone),
+            ("twice", self.doubled),
+            ("unseen", self.unverifiable_certificates),
+        )
+        problems = [deployment.runbook_key for deployment in (*self.problem_deployments, *self.deleted)]
+        problems += [kind for kind, is_present in other_problems if is_present]
+        if self.silent:
+            return load_runbook_entries()["silent"].advice
+        if self.disconnected_at:
+            return load_runbook_entries()["disconnected"].advice
+        if problems:
+            return load_runbook_entries()[problems[0]].advice
+        return _EXPIRED_UNMANAGED_ADVICE if self.serves_expired_unmanaged else ""
+
+    @property
+    def lacks_delivery(self) -> bool:
+        """Whether the host is a destination that may lack a current certificate, and its agent can deliver again."""
+        return (
+            self.redelivers
+            and not self.silent
+            and any(deployment.use in _UNDELIVERED_STATES for deployment in self.certificates)
+        )
+
+    @property
+    def severity(self) -> Severity:
+        """The host's severity. Of an offline host's certificates, only the failed verifications count."""
+        if self.serves_expired_unmanaged or any(crl.expired for crl in self.crls):
+            return Severity.BAD
+        deployments = self.failed_verifications if self.silent else self.certificates
+        severities = {deployment.severity for deployment in deployments}
+        has_warning = self.silent or self.disconnected_at or self.doubled or self.undone or self.expiring_crls
+        severities.add(Severity.WARN if has_warning else Severity.GOOD)
+        return min(severities, key=operator.attrgetter("rank"))
+
+
+class CertificateFacts(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """The values of a certificate that are the same for all of its hosts."""
+
+    key: str
+    id: CertificateId
+    certificate: Certificate
+    title: str
+    validity: ValidityPeriod | None
+
+
+class Rollout(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate's deadlines for deployment, and the Unix times at which an outdated host's status can change."""
+
+    conditions: ConditionInputs
+    transition_times: Sequence[float]
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostEvaluator:
+    """Computes host statuses by comparing the hosts' reports with the current certificates.
+
+    Values that depend only on a certificate are cached, because many hosts need them at once.
+    """
+
+    state: ClusterState
+    reports: HostReportRegistry
+    plans: RenewalPlanner
+    clock: Clock
+    # The serial number and expiry of each discovered certificate that causes an outage. `HostIndexes` updates the set.
+    expired_unmanaged: set[tuple[str, datetime]] = attrs.field(factory=set, init=False)
+    _facts: dict[str, CertificateFacts] = attrs.field(factory=dict, init=False)
+    _rollouts: dict[str, tuple[tuple[object, ...], Rollout]] = attrs.field(factory=dict, init=False)
+
+    def get_facts(self, key: str) -> CertificateFacts | None:
+        """Return the facts about the certificate with this key; None if the server has no such certificate."""
+        certificate = self.state.certificates.get(key)
+        if certificate is None:
+            return None
+        facts = self._facts.get(key)
+        if facts is None or facts.certificate is not certificate:
+            if len(self._facts) >= _MAX_CACHED_CERTIFICATES:
+                self._facts.clear()
+            facts = CertificateFacts(
+                key=key,
+                id=CertificateId.from_key(key),
+                certificate=certificate,
+                title=format_certificate_title(certificate),
+                validity=get_validity_period(certificate),
+            )
+            self._facts[key] = facts
+        return facts
+
+    def get_rollout(self, facts: CertificateFacts) -> Rollout:
+        """Return the deadlines for the hosts that don't serve a certificate yet."""
+        inputs = (facts, self.state.renewals.get(facts.key), self.state.open_operations, self.plans.policy)
+        cached = self._rollouts.get(facts.key)
+        if cached is None or not all(map(operator.is_, cached[0], inputs)):
+            if len(self._rollouts) >= _MAX_CACHED_CERTIFICATES:
+                self._rollouts.clear()
+            plan = self.plans.plan_renewal_or_none(facts.certificate, self.clock.now())
+            conditions = ConditionInputs(validity=facts.validity, plan=plan)
+            deadlines = (conditions.deployment_deadline, conditions.predecessor_expires_at)
+            times = (*iter_deployment_transition_times(facts.certificate), *(at.timestamp() for at in deadlines if at))
+            cached = (inputs, Rollout(conditions=conditions, transition_times=times))
+            self._rollouts[facts.key] = cached
+        return cached[1]
+
+    def select_visible(
+        self, host: HostReport, access: CertificateAccessFilter
+    ) -> tuple[InstalledCertificate, ...] | None:
+        """Return a host's visible certificates; None if the host is not visible.
+
+        A viewer who sees only some of an owner's certificates sees the hosts that have these certificates.
+        """
+        if not access.covers(Owner(host.owner)):
+            return None
+        reported = host.report.certificates
+        if access.covers(OwnerData(host.owner)):
+            return reported
+        return tuple(installed for installed in reported if self.is_covered(host.owner, installed, access)) or None
+
+    def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
+        """Return a host's status; None if the host is not visible."""
+        visible = self.select_visible(host, access)
+        if visible is None:
+            return None
+        is_restricted = not access.covers(OwnerData(host.owner))
+        certificates = [self.evaluate_deployment(host, installed) for installed in visible]
+        certificates.sort(key=attrgetter("sort_key"))
+        is_offline = self.reports.is_offline(host, visible)
+        return HostStatus(
+            owner=host.owner,
+            name=host.report.host,
+            version=host.report.version,
+            reported=from_unix_milliseconds(host.get_oldest_report_time(visible)),
+            silent=is_offline,
+            disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
+            gone=self.can_dismiss_host(host),
+            is_token_revoked=self._is_token_revoked(host),
+            redelivers=host.report.redelivers,
+            doubled=self.reports.is_duplicated(host),
+            senders=tuple(host.senders),
+            certificates=certificates,
+            foreign=() if is_restricted else host.report.foreign,
+            undone=() if is_restricted else host.report.undone,
+            crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now()),
+            serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
+        )
+
+    def _serves_expired_unmanaged(self, host: HostReport) -> bool:
+        return bool(self.expired_unmanaged) and any(
+            (normalize_serial(certificate.serial), parse_timestamp(certificate.not_after)) in self.expired_unmanaged
+            for certificate in host.report.foreign
+        )
+
+    def is_covered(self, owner: str, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
+        """Return True if a filter covers an installed certificate, as stored or else as the host reports it."""
+        certificate = self.state.certificates.get(installed.build_certificate_key(owner))
+        return access.covers(
+            certificate
+            or Certificate(owner=owner, issuer=installed.issuer, domain=installed.domain, name=installed.name)
+        )
+
+    def can_dismiss_host(self, host: HostReport) -> bool:
+        """Return True if a host is offline or disconnected, or all tokens that it has reported with are revoked."""
+        return self._is_token_revoked(host) or bool(host.disconnected_at) or self.reports.is_offline(host)
+
+    def _is_token_revoked(self, host: HostReport) -> bool:
+        return bool(host.senders) and not any(map(self.state.tokens.get, host.senders))
+
+    def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
+        """Return the deployment state of a certificate that a host has reported."""
+        key = installed.build_certificate_key(host.owner)
+        facts = self.get_facts(key)
+        if facts is None:
+            return self._evaluate_missing_certificate(host, installed, CertificateId.from_key(key))
+        now = self.clock.now()
+        use = self.reports.deployment_state(host, installed, facts.certificate)
+        severity = Severity.QUIET
+        until = None
+        if use.is_outdated:
+            revoked = self.reports.has_revoked_version(installed, facts.certificate)
+            untrusted = self.reports.has_untrusted_version(installed, facts.certificate)
+        else:
+            revoked = self.reports.serials.look_up(normalize_serial(installed.serial)).is_revoked
+            untrusted = self.reports.is_serial_untrusted(installed.serial)
+        has_leaked_key = use.is_outdated and self.reports.has_leaked_version(installed, facts.certificate)
+        if revoked or untrusted or has_leaked_key:
+            severity = Severity.BAD
+        elif use is HostDeploymentStatus.CURRENT:
+            if facts.validity is None or facts.validity.end > now:
+                severity = Severity.BAD if installed.lacks_chain else Severity.GOOD
+            else:
+                severity = Severity.BAD
+                until = facts.validity.end
+        elif use.needs_attention:
+            until = installed.served.end if installed.served and use.is_outdated else None
+            conditions = replace(self.get_rollout(facts).conditions, predecessor_end=until)
+            if conditions.is_deployment_overdue(use, now):
+                severity = conditions.compute_outdated_host_severity(now)
+            elif host.disconnected_at:  # no agent is deploying the certificate
+                use = HostDeploymentStatus.UNSEEN
+            else:
+                use = HostDeploymentStatus.ARRIVING
+                severity = Severity.BUSY
+                until = conditions.deployment_deadline
+        return HostDeployment(
+            id=facts.id,
+            title=facts.title,
+            installed=installed,
+            use=use,
+            severity=severity,
+            until=until,
+            revoked=revoked,
+            untrusted=untrusted,
+            has_leaked_key=has_leaked_key,
+        )
+
+    def _evaluate_missing_certificate(
+        self, host: HostReport, installed: InstalledCertificate, certificate_id: CertificateId
+    ) -> HostDeployment:
+        served = installed.served
+        use = HostDeploymentStatus.GONE
+        severity = Severity.QUIET
+        until = None
+        revoked = False
+        if served is not None and serves_deleted_certificate(self.state, self.reports, host, installed):
+            now = self.clock.now()
+            use = HostDeploymentStatus.DELETED
+            until = served.end
+            severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
+            due = get_agent_request_deadline(installed) or now
+            revoked = self.reports.serials.look_up(normalize_serial(served.serial)).is_revoked
+            if revoked:
+                severity = Severity.BAD
+                until = None
+            elif due > now:
+                use = HostDeploymentStatus.ARRIVING
+                severity = Severity.BUSY
+                until = due
+        return HostDeployment(
+            id=certificate_id,
+            title=format_certificate_title(certificate_id),
+            installed=installed,
+            use=use,
+            severity=severity,
+            until=until,
+            revoked=revoked,
+        )
+
+
+def serves_deleted_certificate(
+    state: ClusterState, reports: HostReportRegistry, host: HostReport, installed: InstalledCertificate
+) -> bool:
+    """Return True if a service presents a deleted certificate that its host has not since got from another owner."""
+    served = installed.served
+    _, _, key_without_owner = installed.build_certificate_key(host.owner).partition("/")
+    candidates = (state.certificates.get(f"{owner}/{key_without_owner}") for owner in state.certificates.owners())
+    same_name = [certificate for certificate in candidates if certificate]
+    if served is None or any(
+        normalize_serial(served.serial) in list_current_and_previous_serials(certificate) for certificate in same_name
+    ):
+        return False
+    later_reports = (
+        report
+        for certificate in same_name
+        for report in reports.reports_of_host(certificate.owner, host.report.host)
+        if report.at > host.at
+    )
+    return (served.shown or served.lacks_name) and not any(later_reports)
+
+
+def get_agent_request_deadline(installed: InstalledCertificate) -> datetime | None:
+    """Return the time by which an agent requests a served certificate that the server lacks, or None if it won't.
+
+    An agent requests an accidentally deleted certificate immediately, and an imported certificate once it is due.
+    """
+    end = installed.served.end if installed.listed and installed.served else None
+    return end and end - _AGENT_REQUEST_MARGIN
+
+
+def build_host_alert_key(owner: str, name: str) -> str:
+    """Return the key of a host's alert."""
+    return f"{HOST_ALERT_PREFIX}{owner}/{name}"
+
+
+def parse_host_alert_owner(alert_key: str) -> str:
+    """Return the owner of the host that an alert is about; empty if the alert is not about a single host."""
+    host_key = parse_host_alert_key(alert_key) or ""
+    return host_key.partition("/")[0]
+
+
+def parse_host_alert_key(alert_key: str) -> str | None:
+    """Return the key of the host that an alert is about; None if the alert is not about a single host."""
+    if not alert_key.startswith(HOST_ALERT_PREFIX):
+        return None
+    owner, _, rest = alert_key.removeprefix(HOST_ALERT_PREFIX).partition("/")
+    return f"{owner}/{rest.partition(' ')[0]}"
+
+
+HOST_ALERT_PREFIX = "host "
+REVOKED_ACCESS_RUNBOOK_KEY = "host access revoked"
+_EXPIRED_UNMANAGED_ADVICE = (
+    "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
+    "discovery if no client depends on it."
+)
+_MAX_CACHED_CERTIFICATES = 1000
+_AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
+_URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}
+_MISSING_CERTIFICATE_STATES = {HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.DELETED, HostDeploymentStatus.GONE}
+_UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {
+    HostDeploymentStatus.ARRIVING,
+    HostDeploymentStatus.UNSEEN,
+}

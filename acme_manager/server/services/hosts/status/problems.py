@@ -1,0 +1,79 @@
+"""Finds what is wrong with a host."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from acme_manager.server.services.hosts.status.evaluator import HostStatus
+
+MAX_REASONS_PER_ALERT = 3  # the Hosts page has all
+
+
+class HostProblemKind(enum.IntEnum):
+    """The kinds of alerts about hosts, in the order in which alerts of equal severity are listed."""
+
+    OUTDATED = enum.auto()
+    MISSING_CHAIN = enum.auto()
+    DELETED = enum.auto()
+    OFFLINE = enum.auto()
+    DISCONNECTED = enum.auto()
+    DUPLICATED = enum.auto()
+    MANUAL_STEPS = enum.auto()
+    CRL = enum.auto()
+    UNVERIFIABLE = enum.auto()
+
+
+class HostFacts(NamedTuple):
+    """A problem of a host. All hosts with the same `kind` and `details` share an alert, the lowest `rank` first."""
+
+    host: HostStatus
+    kind: HostProblemKind
+    details: tuple[str, ...] = ()
+    rank: float = 0.0
+    certificate_key: str = ""
+    outages: tuple[str, ...] = ()  # see `Alert.outages`; never change these names, because their digests are stored
+
+
+def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
+    """Yield the problems of a host that cause alerts."""
+    if host.doubled:
+        yield HostFacts(host, HostProblemKind.DUPLICATED, (host.alert_key,))
+    for crl in host.expiring_crls:
+        yield HostFacts(host, HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
+    # A disconnected host keeps its alert after a week, because the end of that alert would announce a recovery.
+    if host.disconnected_at and host.has_managed_certificates:
+        yield HostFacts(host, HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
+    elif host.silent and host.has_managed_certificates:
+        yield HostFacts(host, HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+    keys_without_chain = tuple(deployment.id.key for deployment in host.deployments_without_chain)
+    for key in keys_without_chain:
+        yield HostFacts(
+            host,
+            HostProblemKind.MISSING_CHAIN,
+            keys_without_chain,
+            certificate_key=key,
+            outages=(f"{key} missing chain",),
+        )
+    if not host.silent or host.failed_verifications:
+        yield from _iter_reported_problems(host)
+
+
+def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
+    deployments = host.problem_deployments
+    if deployments:
+        details = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
+        details += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
+        if host.is_token_revoked:
+            details += ("token revoked",)
+        worst_rank = min(deployment.severity.rank for deployment in deployments)
+        for deployment in deployments:
+            yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key, deployment.outages)
+    for deployment in host.deleted:
+        key = deployment.id.key
+        yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)
+    if host.undone:  # hosts with one configuration have the same mistakes
+        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(host.undone[:MAX_REASONS_PER_ALERT]))
+    if host.unverifiable_certificates:
+        yield HostFacts(host, HostProblemKind.UNVERIFIABLE)

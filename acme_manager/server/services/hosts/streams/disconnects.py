@@ -1,0 +1,74 @@
+"""Marks a host as disconnected when its agent, which used to keep an event stream open, has been gone for minutes.
+
+The mark is part of the host's report, so it reaches every node and survives restarts. An agent that runs from cron
+never has a stream, so its host is never marked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+import attrs
+import trio
+from msgspec.structs import replace
+
+from acme_manager.common.errors import AcmeManagerError, InvalidRequest, Unavailable
+from acme_manager.common.ports.clock import Clock
+from acme_manager.common.ports.cluster import ClusterPort
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.streams.presence import HostPresence
+
+_CHECK_INTERVAL_SECONDS = 30.0
+# Five minutes, which is enough for a reboot. Counting checks leaves out any time in which the leader itself was down.
+_MAX_MISSED_CHECKS = 10
+_MAX_UPDATES_PER_CHECK = 1000  # each update is gossiped and stored
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class DisconnectDetector:
+    """Records in the hosts' reports which agents keep a stream open, and which of these agents are gone."""
+
+    ring: ClusterPort
+    presence: HostPresence
+    reports: HostReportRegistry
+    clock: Clock
+
+    async def check_forever(self) -> None:
+        """As the leader, check all hosts periodically. Never returns."""
+        missed_checks: Mapping[str, int] = {}
+        while True:
+            await trio.sleep(_CHECK_INTERVAL_SECONDS)
+            if self.ring.get_data_format() >= formats.DISCONNECTED_HOSTS:
+                with suppress(Unavailable):  # the next leader takes over
+                    missed_checks = await self._check_hosts(missed_checks)
+
+    async def _check_hosts(self, previously_missed: Mapping[str, int]) -> Mapping[str, int]:
+        """Publish the changes, and return how many checks in a row each absent host has missed."""
+        is_connected = self.presence.build_connected_check()
+        missed_checks: dict[str, int] = {}
+        updates = 0
+        async for key in CooperativeIterator(tuple(self.reports.all_reports())):
+            host = self.reports.all_reports().get(key)
+            if host is None:
+                continue
+            updated: HostReport | None = None
+            if is_connected(key):
+                if host.disconnected_at or not host.keeps_stream:
+                    updated = replace(host, keeps_stream=True, disconnected_at=0)
+            elif host.keeps_stream and not host.disconnected_at:
+                missed_checks[key] = previously_missed.get(key, 0) + 1
+                if missed_checks[key] > _MAX_MISSED_CHECKS:
+                    updated = replace(host, disconnected_at=to_unix_milliseconds(self.clock.now()))
+            if updated is not None and updates < _MAX_UPDATES_PER_CHECK:
+                updates += 1
+                with suppress(InvalidRequest):  # earlier releases accepted host names that can't be stored
+                    self.reports.publish_report(updated)
+        if updates:  # a crash of all nodes would lose the marks, and an agent that is gone can't restore them
+            with suppress(AcmeManagerError):  # the periodic run retries, and raises an alert
+                await self.reports.collection.flush()
+        return missed_checks

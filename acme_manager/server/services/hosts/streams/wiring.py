@@ -1,0 +1,49 @@
+"""Creates the service for event streams, and registers its background tasks and its metric."""
+
+from __future__ import annotations
+
+from prometheus_client import Gauge
+
+from acme_manager.server.services.access.wiring import AccessServices
+from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.server.services.hosts.streams.disconnects import DisconnectDetector
+from acme_manager.server.services.hosts.streams.presence import HostPresence
+from acme_manager.server.services.hosts.streams.streams import AgentStreams
+from acme_manager.server.services.node_checks.isolation import IsolationMonitor
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+def build_agent_streams(
+    deps: NodeDeps,
+    activity: ActivityServices,
+    access: AccessServices,
+    hosts: HostCatalogue,
+    isolation: IsolationMonitor,
+) -> AgentStreams:
+    """Create the service that generates the event streams of agents."""
+    streams = AgentStreams(
+        presence=HostPresence(deps.ring, activity.reports),
+        deps=deps,
+        changes=activity.changes,
+        tokens=access.tokens,
+        freshness=access.freshness,
+        reports=activity.reports,
+        hosts=hosts,
+        isolation=isolation,
+    )
+    open_streams = Gauge(
+        "acme_manager_event_streams",
+        "Number of event streams that agents have open on this node",
+        registry=deps.context.registry,
+    )
+    open_streams.set_function(lambda: streams.open_count)
+    deps.tasks.on_every_node.add_loops(streams.monitor_node_forever, streams.presence.publish_forever)
+    detector = DisconnectDetector(
+        ring=deps.ring,
+        presence=streams.presence,
+        reports=activity.reports,
+        clock=deps.clock,
+    )
+    deps.tasks.on_leader.add_loops(detector.check_forever)
+    return streams

@@ -1,0 +1,46 @@
+"""Creates the impact analyzer."""
+
+from __future__ import annotations
+
+from acme_manager.common.ports.acme_clients import AcmeClientQueries
+from acme_manager.server.services.access.host_access import HostAccessInspector
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.holders import HolderFinder
+from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
+from acme_manager.server.services.impact.side_effects import SideEffectFinder
+from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+def build_impact_analyzer(
+    deps: NodeDeps,
+    activity: ActivityServices,
+    host_access: HostAccessInspector,
+    authorization: CertificateAuthorizer,
+    acme_clients: AcmeClientQueries,
+    side_effects: SideEffectFinder,
+    version_checker: VersionChecker,
+) -> ImpactAnalyzer:
+    """Build the impact analyzer."""
+    deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
+    holders = HolderFinder(
+        references=deps.references,
+        reports=activity.reports,
+        fetches=activity.fetches,
+        tokens=deps.state.tokens,
+        host_access=host_access,
+        authorization=authorization,
+        acme_clients=acme_clients,
+        endpoints=version_checker.endpoints,
+    )
+    return ImpactAnalyzer(
+        deps=deps,
+        holders=holders,
+        token_users=TokenUserFinder(deps=deps, holders=holders, acme_clients=acme_clients),
+        fetches=activity.fetches,
+        side_effects=side_effects,
+        version_checker=version_checker,
+    )

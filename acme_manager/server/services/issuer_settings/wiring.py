@@ -1,0 +1,68 @@
+"""Creates the service for stored issuers and DNS credentials, and registers its background tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from acme_manager.common.util.concurrency import WakeupEvent
+from acme_manager.domain.relations import Relation
+from acme_manager.server.dns.credentials import is_reserved_for_owner
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
+from acme_manager.server.services.issuer_settings.change_impact import (
+    SettingsImpactAnalyzer,
+    list_credentials_references,
+    list_issuer_references,
+)
+from acme_manager.server.services.issuer_settings.service import IssuerSettingsService
+from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
+from acme_manager.server.services.issuer_settings.validation import IssuerSettingsValidator
+from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_IDENTITIES_INTERVAL_SECONDS = 60.0  # a run accesses storage only after a change
+_REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
+
+
+def build_issuer_settings_service(
+    deps: NodeDeps,
+    store: IssuerSettingsStore,
+    impact: ImpactAnalyzer,
+    clean_up_deleted_credentials: Callable[[str], Awaitable[None]],
+) -> IssuerSettingsService:
+    """Create the service. Starts nothing."""
+    tasks = deps.tasks
+    tasks.add_subscriptions(store.subscribed)
+    tasks.on_every_node.add_periodic_worker(
+        _REFRESH_INTERVAL_SECONDS, "stored issuers", store.refresh, store.refresh_requested
+    )
+    settings = deps.context.settings
+    deps.references.add_lookup(
+        Relation.SETTING_NAMES_ISSUER, lambda name: list_issuer_references(settings.config, name)
+    )
+    deps.references.add_lookup(
+        Relation.SETTING_NAMES_DNS_CREDENTIALS, lambda name: list_credentials_references(settings.config, name)
+    )
+    deps.references.add_lookup(
+        Relation.DNS_CREDENTIALS_RESERVED_FOR_TEAM,
+        lambda owner: [
+            name
+            for name, credentials in settings.config.dns_credentials.items()
+            if is_reserved_for_owner(credentials, owner)
+        ],
+    )
+    dns_status = DnsStatusRecords(deps.collections, deps.ring, settings, deps.clock)
+    config_changed = WakeupEvent()
+    tasks.recheck_triggers.append(config_changed)
+    tasks.on_leader.add_periodic_worker(
+        _IDENTITIES_INTERVAL_SECONDS, "issuer identities", store.identities.record_config, config_changed
+    )
+    return IssuerSettingsService(
+        settings=settings,
+        store=store,
+        validator=IssuerSettingsValidator(deps, store),
+        losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
+        change_impact=SettingsImpactAnalyzer(deps, impact, dns_status),
+        dns_status=dns_status,
+        clean_up_deleted_credentials=clean_up_deleted_credentials,
+    )

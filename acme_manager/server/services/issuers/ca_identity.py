@@ -1,0 +1,59 @@
+"""Identifies the CA behind an issuer's name, which can change at any time.
+
+An ID is `vault:ENGINE/ROLE`, the host of a well-known CA, or `HOST#HASH`. Every node and every reader of a certificate
+sees the ID, so the ID has only a hash of the directory's path, in which some CAs put a secret.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+from acme_manager.common.config.known_cas import KNOWN_CAS
+from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.versions.model import CaKind, IssuingCa
+from acme_manager.server.services.issuers.private_ca_roles import ROLES
+
+_ENGINE_PREFIX = "vault:"
+_HASH_CHARACTERS = 8
+_KIND_BY_HOST = {urlsplit(ca.ca_dir_url).netloc: CaKind.PUBLIC for ca in KNOWN_CAS.values()} | {
+    "acme-staging-v02.api.letsencrypt.org": CaKind.STAGING,
+    "dv.acme-v02.test-api.pki.goog": CaKind.STAGING,
+}
+
+
+def identify_ca(config: IssuerConfig) -> IssuingCa:
+    """Return the CA that an issuer uses with these settings."""
+    if config.type == VAULT_PKI:
+        return parse_ca_id(f"{_ENGINE_PREFIX}{config.engine}/{config.role}", config.name)
+    url = urlsplit(config.ca_dir_url)
+    host = url.netloc.rpartition("@")[2].lower().removesuffix(":443")
+    if host in _KIND_BY_HOST:
+        return parse_ca_id(host, config.name)
+    path_hash = hashlib.sha256(url.path.rstrip("/").encode()).hexdigest()[:_HASH_CHARACTERS]
+    return parse_ca_id(f"{host}#{path_hash}", config.name)
+
+
+@functools.lru_cache(maxsize=256)
+def parse_ca_id(ca_id: str, issuer: str) -> IssuingCa:
+    """Return the CA with a recorded ID."""
+    if not ca_id.startswith(_ENGINE_PREFIX):
+        return IssuingCa(id=ca_id, issuer=issuer, authority=ca_id, kind=_KIND_BY_HOST.get(ca_id, CaKind.UNKNOWN))
+    engine, _, role = ca_id.rpartition("/")
+    purposes = None
+    if role in ROLES:
+        purposes = frozenset(purpose for purpose in ("server", "client") if ROLES[role][f"{purpose}_flag"])
+    return IssuingCa(id=ca_id, issuer=issuer, authority=engine, kind=CaKind.PRIVATE, purposes=purposes)
+
+
+def derive_ca_id_from_download_url(url: str) -> str:
+    """Return the ID for a version that an earlier release has stored; empty if its URL does not identify the CA."""
+    if url.startswith(_ENGINE_PREFIX):
+        return url.rpartition("/")[0]
+    with suppress(ValueError):
+        host = urlsplit(url).netloc
+        if host in _KIND_BY_HOST:
+            return host
+    return ""

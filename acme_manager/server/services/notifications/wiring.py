@@ -1,0 +1,78 @@
+"""Creates the notifier and the dispatcher, and registers the background tasks."""
+
+from __future__ import annotations
+
+import trio
+
+from acme_manager.common.util.concurrency import WakeupEvent
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.clock_skew import ClockJumpDetector
+from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.server.services.alerts.alerts import AlertCollector
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_key
+from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
+from acme_manager.server.services.notifications.notifier import Notifier
+from acme_manager.server.services.notifications.receiver_store import ReceiverStore
+from acme_manager.server.services.notifications.silencer import Silencer
+from acme_manager.server.services.renewal.plans import RenewalPlanner
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_DISPATCH_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
+_CLOCK_COMPARISON_SECONDS = 25.0  # the clock monitor needs one run to notice a jump, and another to compare clocks
+
+
+def make_notifier_and_dispatcher(
+    deps: NodeDeps,
+    alerts: AlertCollector,
+    plans: RenewalPlanner,
+    audit: AuditLog,
+    receivers: ReceiverStore,
+    silencer: Silencer,
+) -> Notifier:
+    """Create the notifier, and register the worker that sends notifications and records alerts in the audit log."""
+    context = deps.context
+    settings = context.settings
+    notifier = Notifier(
+        context.registry, settings, deps.solvers.secrets, context.clock, teams=deps.state.teams.items, store=receivers
+    )
+
+    def record_alert_in_audit_log(message: Notification) -> None:
+        owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST_ALERT_PREFIX)} or {""}
+        is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
+        # Name the host, so its owner sees the entry, too.
+        host = None
+        host_key = parse_host_alert_key(message.about[0])
+        if is_single_host and host_key:
+            owner, _, name = host_key.partition("/")
+            host = build_owned_subject(ObjectKind.HOST, owner, name)
+        if message.over:
+            audit.record_system_action("problem.end", host, detail=message.title)
+        else:
+            audit.record_system_action("problem.begin", host, detail=message.title)
+
+    dispatcher = NotificationDispatcher(
+        alerts=alerts,
+        plans=plans,
+        notifier=notifier,
+        silencer=silencer,
+        deps=deps,
+        record_in_audit_log=record_alert_in_audit_log,
+    )
+    clock_jumps = ClockJumpDetector()
+
+    async def send_due_notifications() -> None:
+        # After a jump, much looks long overdue, and would be sent before the clock is known to be the cause.
+        if clock_jumps.measure_jump(context.clock.now().timestamp(), trio.current_time()) > 0:
+            await trio.sleep(_CLOCK_COMPARISON_SECONDS)
+        await dispatcher.send_due_notifications()
+
+    interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
+    receivers_changed = WakeupEvent()
+    deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))
+    if not deps.is_test_copy:
+        deps.tasks.on_every_node.add_periodic_worker(
+            interval, "notifications", send_due_notifications, receivers_changed
+        )
+    return notifier

@@ -1,0 +1,33 @@
+"""Determines whether a private CA's role issues certificates for servers, for clients, or for both."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.server.services.issuers.private_ca_roles import ROLES
+from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
+
+_ROLE_READ_TIMEOUT_SECONDS = 1.0  # a form waits for it
+
+
+class CertificatePurpose(enum.StrEnum):
+    """The side of a TLS connection that a certificate identifies."""
+
+    SERVER = "server"
+    CLIENT = "client"
+
+
+async def read_role_purposes(ca: EnginePrivateCa, role_name: str) -> frozenset[CertificatePurpose]:
+    """Return the purposes of a role's certificates. If the role can't be read, return both, as is a role's default."""
+    role: Mapping[str, Any] = ROLES.get(role_name, {}) if ca.built_in else {}
+    if not role:
+        with trio.move_on_after(_ROLE_READ_TIMEOUT_SECONDS), suppress(AcmeManagerError):
+            role = await ca.engine.read_if_allowed(f"roles/{role_name}")
+    purposes = frozenset(purpose for purpose in CertificatePurpose if role.get(f"{purpose}_flag", True))
+    return purposes or frozenset(CertificatePurpose)  # without either flag, `ext_key_usage` decides

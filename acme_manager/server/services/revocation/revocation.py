@@ -1,0 +1,706 @@
+"""Revokes certificates at their CAs: one version or all of them, with retries for failed revocations."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from functools import partial
+
+import attrs
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+from prometheus_client import Gauge
+
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    InputRejected,
+    InvalidRequest,
+    IssuanceFailed,
+    IssuerRateLimited,
+    IssuerUnavailable,
+    StorageDenied,
+    StorageUnavailable,
+    Unavailable,
+)
+from acme_manager.common.ports.issuance import IssuanceStep
+from acme_manager.common.storage import keys
+from acme_manager.common.util.concurrency import CooperativeIterator, raise_on_timeout
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    StoredCertificate,
+)
+from acme_manager.domain.certificates.identity import is_replacement, is_same_certificate
+from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCertificate, attach_previous_certificates
+from acme_manager.domain.certificates.keys import extract_leaf_public_key
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.server.services.audit.certificates import CertificateAudit
+from acme_manager.server.services.certificate_store.archive import (
+    CertificateArchive,
+    compute_deletion_id,
+)
+from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
+from acme_manager.server.services.certificate_store.predecessors import PathHistory
+from acme_manager.server.services.certificate_store.versions import (
+    CertificateVersion,
+    CertificateVersionStore,
+    LoadedVersion,
+    RevokedSerials,
+    serials_in_use_by_acme_clients,
+)
+from acme_manager.server.services.collections.collection import Collection
+from acme_manager.server.services.revocation.copies import RevocationCopy
+from acme_manager.server.services.revocation.revoked_keys import prevent_key_reuse
+from acme_manager.server.services.revocation.signing import RevocationSigner
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_log = structlog.get_logger(__name__)
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Revoker:
+    """Revokes certificates at their CAs."""
+
+    deps: NodeDeps
+    progress: IssuanceStepPublisher
+    revoked: RevokedSerials
+    signer: RevocationSigner
+    archive: CertificateArchive
+    audit: CertificateAudit
+
+    async def revoke(
+        self, stored: StoredCertificate, reason: int | None = None, *, key_compromised: bool = False
+    ) -> bool:
+        """Revoke a certificate at the CA that issued it, and return whether it was valid until then.
+
+        `key_compromised` marks the private key as leaked, whatever `reason` says. Raises the errors of Issuer.revoke
+        and Cluster.confirm, StorageUnavailable, and IssuerUnavailable if the CA takes too long.
+        """
+        if not stored.cert:
+            _log.warning(
+                "revocation skipped because the record in storage contains no certificate. If the certificate was "
+                "issued, revoke it directly at the CA",
+                key=stored.certificate.id.key,
+            )
+            return False
+        await self.deps.ring.confirm_leadership()
+        with suppress(Unavailable, InvalidRequest):
+            prevent_key_reuse(
+                self.deps, self.revoked, stored, leaked=key_compromised or reason == RevocationReason.keyCompromise
+            )
+        issuer = self.deps.issuers.get(stored.certificate.actual_issuer)
+        timeout = self.deps.context.settings.common.cert_timeout
+        timeout_error = IssuerUnavailable(
+            f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
+        )
+        is_repeated = self.deps.state.serials.look_up(stored.certificate).is_revoked
+        async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
+            with raise_on_timeout(timeout, timeout_error) as scope:
+                was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
+            with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
+                self.revoked.record_revocation(stored)
+        with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
+            await self.archive.discard(stored.certificate)
+        self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
+        return was_valid
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class RevocationService:
+    """Revokes all valid versions of a certificate, whichever CA issued them.
+
+    Failed revocations are queued in `unrevoked`. Versions are destroyed only once each is revoked or queued: a leader
+    that dies earlier leaves them to the next leader, and CAs accept a second revocation.
+    """
+
+    deps: NodeDeps
+    revoker: Revoker
+    versions: CertificateVersionStore
+    unrevoked: UnrevokedCertificates
+    archiver: CertificateArchiver
+
+    async def run_once(self) -> Mapping[str, int]:
+        """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
+        self.revoker.audit.recover_confirmed_revocations()
+        self.revoker.revoked.remove_expired_entries()
+        self.revoker.audit.report_unconfirmed_revocations()
+        return await self.unrevoked.run_once()
+
+    async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
+        """Return all versions, newest first, followed by the record's other certificates that are still valid.
+
+        The versions of deleted certificates that had the ID are included, and marked with `is_predecessor`. Raises
+        StorageUnavailable, StorageDenied.
+        """
+        valid_copies = await self.unrevoked.list_valid_copies(id)
+        stored_versions = await self.versions.read_all_versions(id)
+        others = self.versions.list_other_valid_certificates(stored_versions[0], id) if stored_versions else ()
+        copies = {copy.info.serial: copy for copy in _clear_foreign_numbers(valid_copies, stored_versions, others)}
+        destroyed_numbers = {version.info.version for version in stored_versions if version.info.destroyed}
+        existing = {
+            other.info.serial: other for other in others if other.info.version not in destroyed_numbers
+        } | copies
+        by_number = {version.info.version: version for version in existing.values()}
+        versions = [_fill_in_from_copy(version, by_number.get(version.info.version)) for version in stored_versions]
+        listed_serials = {version.info.serial for version in versions}
+        unlisted = [version for serial, version in existing.items() if serial not in listed_serials]
+        versions += sorted(unlisted, key=lambda version: (version.info.version, version.info.created), reverse=True)
+        versions = [attrs.evolve(version, has_copy=version.info.serial in copies) for version in versions]
+        history = PathHistory(id=id, in_storage=stored_versions, copies=copies, versions=versions)
+        return await history.mark_predecessors(self.deps.state.certificates.get(id.key), self.archiver.archive)
+
+    async def read_own_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
+        """Return the accessible versions of the last certificate that had an ID. Raises StorageUnavailable."""
+        return [version for version in await self._read_accessible_versions(id) if not version.is_predecessor]
+
+    async def find_by_serial(self, serial: str, candidate_ids: Iterable[CertificateId]) -> Sequence[LoadedVersion]:
+        """As the leader, find a serial number among the versions of these certificates, or else among all copies.
+
+        Two CAs may have assigned the same serial number. Raises StorageUnavailable, StorageDenied.
+        """
+        for id in candidate_ids:
+            matches = [version for version in await self._read_accessible_versions(id) if version.info.serial == serial]
+            if matches:
+                return matches[:1]
+        return await self.unrevoked.find_by_serial(serial)
+
+    async def revoke_replaced(
+        self,
+        id: CertificateId,
+        reason: int | None,
+        *,
+        max_version: int | None = None,
+        spare_clients: bool = False,
+        leaked_serial: str = "",
+    ) -> AbstractSet[str]:
+        """Revoke and destroy all superseded versions of a certificate, or only those up to `max_version`.
+
+        With `spare_clients`, skip the certificates that ACME clients may still use, and return their serial numbers.
+        `leaked_serial` is never skipped, since its key is compromised. Raises StorageUnavailable, NotLeader, NoQuorum.
+        """
+        versions = await self.read_own_versions(id)
+        current_serial = versions[0].info.serial if versions else ""
+        old_serials = {
+            version.info.serial for version in versions if max_version is None or version.info.version <= max_version
+        } - {current_serial}
+        skipped_serials = (
+            old_serials & serials_in_use_by_acme_clients(versions) - {leaked_serial}
+            if spare_clients
+            else frozenset[str]()
+        )
+        to_revoke = [version for version in versions if version.info.serial in old_serials - skipped_serials]
+        to_revoke += await self.find_compromised_predecessors(id, to_revoke, reason)
+        await self._revoke_or_queue(id, to_revoke, reason)
+        await self.versions.destroy_versions(id, to_revoke)
+        return skipped_serials
+
+    async def revoke_other_serials(self, id: CertificateId, serials: AbstractSet[str], reason: int | None) -> bool:
+        """Revoke the given serial numbers, except the current certificate. Return True if any is no longer valid.
+
+        Raises StorageUnavailable, NotLeader, NoQuorum.
+        """
+        versions = await self.read_own_versions(id)
+        current_serial = versions[0].info.serial if versions else ""
+        selected = [version for version in versions if version.info.serial in serials - {current_serial}]
+        await self._revoke_or_queue(id, [version for version in selected if not version.info.unrevoked], reason)
+        await self.versions.destroy_versions(id, selected)
+        still_valid = {version.info.serial for version in await self.read_own_versions(id) if version.info.valid}
+        return not serials <= still_valid
+
+    async def find_compromised_predecessors(
+        self, id: CertificateId, revoked: Sequence[LoadedVersion], reason: int | None
+    ) -> Sequence[LoadedVersion]:
+        """Return the versions of deleted certificates that a key compromise of the `revoked` versions includes.
+
+        Such a version has the same key, or the hosts of its replacement may still have its key.
+        """
+        if reason != RevocationReason.keyCompromise:
+            return ()
+        compromised = [version.stored for version in revoked if version.stored and version.info.serial]
+        public_keys = {extract_leaf_public_key(stored.cert) for stored in compromised}
+        included = []
+        for version in await self._read_accessible_versions(id):
+            if version.is_predecessor and version.info.valid and version.stored is not None:
+                deleted = version.stored.certificate
+                is_replaced = any(is_replacement(stored.certificate, deleted) for stored in compromised)
+                has_same_key = extract_leaf_public_key(version.stored.cert) in public_keys
+                if (is_replaced or has_same_key) and not await self.unrevoked.has_current_record(version):
+                    included.append(version)
+        return included
+
+    async def revoke_versions(self, id: CertificateId, versions: Sequence[LoadedVersion], reason: int | None) -> None:
+        """Revoke versions, which the caller then destroys.
+
+        If the first version can't be revoked, this raises the error of Revoker.revoke and does nothing else.
+        """
+        if not versions:
+            return
+        current, *others = versions
+        if current.stored is not None:
+            await self.revoker.revoke(current.stored, reason)
+            if current.has_copy:
+                await self.unrevoked.remove_copy(id, current.info.serial)
+        elif current.info.error:
+            raise StorageUnavailable(
+                f"the storage record of certificate '{id.key}' {current.info.error}. Restore the record from an "
+                "earlier version or a backup, then retry"
+            )
+        await self._revoke_or_queue(
+            id, [version for version in others if version.info.serial != current.info.serial], reason
+        )
+
+    async def save_copies_for_revocation(self, id: CertificateId, *, include_current: bool) -> None:
+        """Save copies of a certificate's valid versions, so that they can still be revoked after their removal.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
+        versions = await self.read_own_versions(id)
+        for version in versions:
+            if include_current or version.info.serial != versions[0].info.serial:
+                await self._save_copy_if_needed(version)
+
+    async def move_copies(
+        self, versions: Iterable[LoadedVersion], target: Certificate, serials_in_record: Container[str]
+    ) -> None:
+        """Move the data needed to revoke these versions to the record `target`, which lists `serials_in_record`.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
+        for version in versions:
+            if version.stored is None or version.info.unrevoked or not version.info.valid:
+                continue
+            if version.info.serial not in serials_in_record:
+                await self.unrevoked.save_copy(_relocate(version, target.id, target.uid), overwrite=True)
+            if version.has_copy and version.stored.certificate.key != target.key:
+                await self.unrevoked.remove_copy(version.stored.certificate.id, version.info.serial)
+
+    async def copy_predecessors(
+        self, old_id: CertificateId, own_versions: Sequence[LoadedVersion], renamed: Certificate
+    ) -> None:
+        """Keep the deleted certificates that a key compromise includes revocable under a certificate's new ID."""
+        if not renamed.uid:  # before format 28, the copies would count as the certificate's own versions
+            return
+        from_former_ids = _select_from_former_ids(await self.unrevoked.list_valid_copies(old_id))
+        serials_from_former_ids = {copy.info.serial for copy in from_former_ids}
+        for version in await self.find_compromised_predecessors(old_id, own_versions, RevocationReason.keyCompromise):
+            if version.stored is not None and not version.info.unrevoked:
+                deleted = version.stored.certificate
+                copy = _relocate(version, renamed.id, deleted.uid or compute_deletion_id(deleted))
+                await self.unrevoked.save_copy(copy)
+                if version.info.serial in serials_from_former_ids:
+                    await self.unrevoked.remove_copy(old_id, version.info.serial)
+
+    async def attach_other_certificates(
+        self, new_record: StoredCertificate, newest_version: int, newest_record: StoredCertificate | None = None
+    ) -> StoredCertificate:
+        """Return the record that is about to be written, with the list of all other certificates that are still valid.
+
+        `newest_record` is the content of `newest_version`, if the caller has read it. A record of an earlier release
+        has no such list: then all its versions are read, once. Raises StorageUnavailable.
+        """
+        if self.deps.ring.get_data_format() < formats.PREVIOUS_CERTIFICATES:  # as leaders, older nodes would drop them
+            return new_record
+        id = new_record.certificate.id
+        try:
+            current = (
+                self.versions.wrap_stored_version(newest_version, newest_record)
+                if newest_record
+                else await self.versions.read_version(id, newest_version)
+            )
+            earlier = [*self.versions.list_other_valid_certificates(current, id)]
+            if earlier:  # usually they have all expired by now
+                destroyed_numbers = await self.versions.list_destroyed_versions(id)
+                earlier = [version for version in earlier if version.info.version not in destroyed_numbers]
+            if current.stored is not None and not current.stored.issued and newest_version > 1:
+                earlier = [version for version in await self.read_own_versions(id) if not version.has_copy]
+            if current.stored is None and new_record.issued:  # moved to a deleted certificate's path
+                arriving = self.versions.wrap_stored_version(NO_STORAGE_VERSION, new_record)
+                brought = self.versions.list_other_valid_certificates(arriving, id)
+                earlier = [version for version in brought if version.info.version == NO_STORAGE_VERSION]
+            valid_by_serial = {version.info.serial: version for version in (*earlier, current) if version.info.valid}
+            valid_by_serial.pop(normalize_serial(new_record.certificate.serial), None)
+            version_by_issued = {
+                IssuedCertificate.from_stored_certificate(version.stored, version.info.version): version
+                for version in valid_by_serial.values()
+                if version.stored
+            }
+            written, overflow = attach_previous_certificates(new_record, version_by_issued)
+            for issued in overflow:
+                await self._save_copy_if_needed(version_by_issued[issued])
+        except StorageDenied as error:  # storing the new record matters more
+            _log.error(
+                "storage denied access to the certificate's earlier versions (from before its renewals), so the "
+                "server may be unable to revoke them later; correct the Vault policy",
+                key=id.key,
+                error=error,
+            )
+            return new_record
+        return written
+
+    async def _save_copy_if_needed(self, version: LoadedVersion) -> None:
+        if version.info.valid and not version.has_copy:
+            await self.unrevoked.save_copy(version)
+
+    async def _read_accessible_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
+        try:
+            return await self.read_all_versions(id)
+        except StorageDenied as error:
+            _log.error(
+                "storage denied access to the certificate's earlier versions, so only the current version can be "
+                "revoked; correct the Vault policy",
+                key=id.key,
+                error=error,
+            )
+            return await self.versions.read_newest(id)
+
+    async def _revoke_or_queue(self, id: CertificateId, versions: Sequence[LoadedVersion], reason: int | None) -> None:
+        unavailable_issuers: dict[str, IssuerUnavailable] = {}  # not contacted again
+        # Changing labels adds a version with the same serial number.
+        for version in {candidate.info.serial: candidate for candidate in versions if candidate.info.valid}.values():
+            assert version.stored is not None, "it has facts"
+            issuer = version.info.issuer
+            if self.deps.issuers.is_manual(issuer):  # no retry could succeed
+                await self._save_copy_if_needed(version)
+                report_unrevoked_import(id, version.info.serial)
+                continue
+            error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
+            if isinstance(error, IssuerUnavailable):
+                unavailable_issuers[issuer] = error
+            if error is not None:
+                await self.unrevoked.queue_for_retry(version, reason, error)
+                await self.archiver.archive.discard(version.stored.certificate)
+            elif version.has_copy:
+                await self.unrevoked.remove_copy(id, version.info.serial)
+
+    async def _try_revoke(self, stored: StoredCertificate, reason: int | None) -> AcmeManagerError | None:
+        """Revoke a certificate. Return the error if the CA did not revoke it, otherwise None."""
+        try:
+            await self.revoker.revoke(stored, reason)
+        except REVOCATION_ERRORS as error:
+            return error
+        return None
+
+
+def report_unrevoked_import(id: CertificateId, serial: str) -> None:
+    """Log that a person must revoke an imported version. A logged error raises an alert for the administrators."""
+    _log.error(
+        "an imported version of the certificate is still valid; revoke that version at the CA that issued it",
+        key=id.key,
+        serial=serial,
+    )
+
+
+def _relocate(version: LoadedVersion, new_id: CertificateId, uid: str) -> LoadedVersion:
+    """Return a readable version with another ID and UID. A version number only applies to its own storage path."""
+    assert version.stored is not None
+    moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name, uid=uid)
+    if not new_id.name:  # an earlier version may have another domain, which would give another ID
+        moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
+    relocated = attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
+    return relocated if version.stored.certificate.key == new_id.key else _clear_number(relocated)
+
+
+def _clear_number(version: LoadedVersion) -> LoadedVersion:
+    return attrs.evolve(version, info=replace(version.info, version=NO_STORAGE_VERSION))
+
+
+def _clear_foreign_numbers(
+    copies: Sequence[LoadedVersion], in_storage: Sequence[LoadedVersion], in_record: Sequence[LoadedVersion]
+) -> Sequence[LoadedVersion]:
+    """Return the copies, without the version numbers that don't refer to the history `in_storage`.
+
+    Earlier releases kept the number when they moved a copy to another path, and a purge restarts a path's numbering.
+    """
+    if not in_storage:
+        return copies
+    moved_serials = {version.info.serial for version in in_record if version.info.version == NO_STORAGE_VERSION}
+    least_reliable_first = (*sorted(copies, key=lambda copy: copy.info.created), *in_record, *in_storage)
+    serial_by_number = {
+        version.info.version: version.info.serial for version in least_reliable_first if version.info.serial
+    }
+    checked = []
+    for copy in copies:
+        is_foreign = (
+            copy.info.serial in moved_serials
+            or copy.info.version > in_storage[0].info.version
+            or copy.info.serial != serial_by_number[copy.info.version]
+        )
+        checked.append(_clear_number(copy) if is_foreign else copy)
+    return checked
+
+
+def _select_from_former_ids(copies: Sequence[LoadedVersion]) -> Sequence[LoadedVersion]:
+    """Return the copies under one ID whose certificate has left no numbered copy there, as a deletion would."""
+    local_uids = {
+        copy.stored.certificate.uid for copy in copies if copy.stored and copy.info.version != NO_STORAGE_VERSION
+    }
+    return [copy for copy in copies if copy.stored and copy.stored.certificate.uid not in local_uids]
+
+
+def _fill_in_from_copy(version: LoadedVersion, copy: LoadedVersion | None) -> LoadedVersion:
+    """Return the version; if it is unreadable, with the content of its copy."""
+    info = version.info
+    if copy is None or info.serial:
+        return version
+    merged_info = replace(copy.info, created=info.created, deleted=info.deleted, destroyed=info.destroyed)
+    return attrs.evolve(copy, info=merged_info)
+
+
+_RETRY_UNANSWERED_SECONDS = 600.0
+_RETRY_REFUSED_SECONDS = 3600.0
+REVOCATION_ERRORS = (IssuanceFailed, IssuerUnavailable, InputRejected)
+"""The errors raised if a CA does not revoke. Rejected means that the issuer is no longer configured."""
+
+
+class _RevocationState(enum.Enum):
+    """Why a copy is kept. After a refusal, only a person can help."""
+
+    UNANSWERED = enum.auto()
+    REFUSED = enum.auto()
+    UNASKED = enum.auto()
+
+
+class _ScheduledCheck(msgspec.Struct, frozen=True):
+    """When to check a copy again, on Trio's clock."""
+
+    at: float
+    state: _RevocationState = _RevocationState.UNANSWERED  # or not known yet
+
+
+@attrs.define(kw_only=True, eq=False)
+class UnrevokedCertificates:
+    """Copies of certificates that are still valid at their CA, although their version in storage is unreadable.
+
+    Either a revocation failed, and the leader retries it until the certificate expires. Or the version was deleted
+    without revocation, or pushed out of the history by later versions, and a user may still want to revoke it.
+    `list_valid_copies` works on every node. All methods raise StorageUnavailable and StorageDenied.
+    """
+
+    deps: NodeDeps
+    revoke: Callable[[StoredCertificate, int | None], Awaitable[object]]
+    copies: Collection[RevocationCopy]
+    _schedule: dict[str, _ScheduledCheck] = attrs.field(factory=dict, init=False)  # by key
+
+    def register_metrics(self) -> None:
+        """Register the metric, which is 0 on all nodes but the leader."""
+        gauge = Gauge(
+            "acme_manager_certificates_unrevoked",
+            "Number of certificates whose revocation is still pending because the CA did not answer or refused; "
+            "reported by the leader only",
+            ["state"],
+            registry=self.deps.context.registry,
+        )
+        for state in (_RevocationState.UNANSWERED, _RevocationState.REFUSED):
+            gauge.labels(state.name.lower()).set_function(partial(self._gauge_value, state))
+
+    def _gauge_value(self, state: _RevocationState) -> int:
+        return self._count_in_state(state) if self.deps.ring.is_leader() else 0
+
+    @property
+    def unanswered_count(self) -> int:
+        """The number of pending revocations to which the CA has not responded yet."""
+        return self._count_in_state(_RevocationState.UNANSWERED)
+
+    def _count_in_state(self, state: _RevocationState) -> int:
+        return sum(check.state is state for check in self._schedule.values())
+
+    async def load(self) -> None:
+        """Load the copies that an earlier leader left, and schedule each for an immediate check."""
+        copy_keys = await self.copies.stored.list_names()
+        self._schedule = {key: _ScheduledCheck(trio.current_time()) for key in copy_keys}
+
+    async def queue_for_retry(self, version: LoadedVersion, reason: int | None, error: AcmeManagerError) -> None:
+        """Save a certificate whose revocation failed, and schedule a retry.
+
+        Its private key is saved only if the CA did not respond: after a refusal, the key can't or must not help.
+        """
+        refused = is_revocation_refused(error)
+        info = replace(version.info, unrevoked=str(error))
+        key = await self._write_copy(attrs.evolve(version, info=info, reason=reason), with_key=not refused)
+        self._schedule_retry(key, refused=refused)
+        _log.warning(
+            "certificate not revoked yet and still valid; the revocation will be retried until it expires. If this "
+            "persists, revoke the certificate directly at the CA",
+            path=self.copies.stored.locate_path(key),
+            error=str(error),
+            alerted_as="revocation",
+        )
+
+    async def save_copy(self, version: LoadedVersion, *, overwrite: bool = False) -> None:
+        """As the leader, save a copy of a certificate whose version is about to be removed without revocation."""
+        if overwrite or self._copy_key(version) not in self._schedule:
+            key = await self._write_copy(version)
+            self._schedule[key] = self._check_at_expiry(version.info)
+
+    async def _write_copy(self, version: LoadedVersion, *, with_key: bool = False) -> str:
+        key = self._copy_key(version)
+        stored = version.stored
+        assert stored is not None, "see _copy_key"
+        copy = RevocationCopy(
+            stored=attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else ""),
+            version=version.info.version,
+            created=version.info.created,
+            reason=version.reason,
+            error=version.info.unrevoked,
+        )
+        await self.copies.edit(key, lambda _: copy)
+        return key
+
+    def _copy_key(self, version: LoadedVersion) -> str:
+        assert version.stored is not None, "a version that can't be read has no certificate"
+        return keys.UNREVOKED.build_key(version.stored.certificate.id, version.info.serial)
+
+    async def find_by_serial(self, serial: str) -> Sequence[LoadedVersion]:
+        """As the leader, return the valid copies with a serial number, which two CAs may have assigned."""
+        copy_keys = [key for key in self._schedule if key.rpartition("/")[2] == serial]
+        copies = [await self._read_copy(key) for key in copy_keys]
+        return [attrs.evolve(copy, has_copy=True) for copy in copies if copy is not None and copy.info.valid]
+
+    async def find_certificate_ids(self, serials: Container[str]) -> set[CertificateId]:
+        """As the leader, return the certificates that have a copy with one of these serial numbers."""
+        copy_keys = [key for key in self._schedule if key.rpartition("/")[2] in serials]
+        copies = [await self._read_copy(key) for key in copy_keys]
+        return {copy.stored.certificate.id for copy in copies if copy is not None and copy.stored is not None}
+
+    async def list_valid_copies(self, id: CertificateId) -> Sequence[LoadedVersion]:
+        """Return the copies of one certificate's versions that are still valid."""
+        copies = [(copy, copy.stored) for copy in await self._read_folder(id) if copy.info.valid]
+        return [copy for copy, stored in copies if stored is not None and stored.certificate.id.key == id.key]
+
+    async def has_current_record(self, version: LoadedVersion) -> bool:
+        """Return True if a version belongs to a certificate that exists, for example after a restoration."""
+        assert version.stored is not None, "see _copy_key"
+        deleted = version.stored.certificate
+        async for record in CooperativeIterator(tuple(self.deps.state.certificates.records_of_owner(deleted.owner))):
+            if is_same_certificate(record, deleted):
+                return True
+        return False
+
+    async def find_predecessors_from_former_ids(
+        self, certificates: Sequence[Certificate]
+    ) -> list[tuple[Certificate, Certificate]]:
+        """Return each renamed certificate with each valid deleted certificate that the rename has copied."""
+        folder = (certificates[0].id,) if len(certificates) == 1 else ()
+        copy_keys = await self.copies.stored.list_names(keys.UNREVOKED.build_key(*folder))
+        folders = {key.rpartition("/")[0] for key in copy_keys}
+        found = []
+        async for certificate in CooperativeIterator(certificates):
+            if keys.UNREVOKED.build_key(certificate.id) not in folders:
+                continue
+            for copy in _select_from_former_ids(await self.list_valid_copies(certificate.id)):
+                assert copy.stored is not None, "a copy always has its certificate"
+                deleted = copy.stored.certificate
+                if deleted.uid != certificate.uid and not await self.has_current_record(copy):
+                    found.append((certificate, deleted))
+        return found
+
+    async def list_certificates_of_owner(self, owner: str | None) -> Sequence[Certificate]:
+        """Return the certificates in the valid copies of an owner, or (None) of all. Also raises InvalidRequest."""
+        folder = () if owner is None else (owner,)
+        copies = await self._read_folder(*folder)
+        return [copy.stored.certificate for copy in copies if copy.stored is not None and copy.info.valid]
+
+    async def remove_copy(self, id: CertificateId, serial: str) -> None:
+        """Remove the copy of a certificate that has been revoked."""
+        key = keys.UNREVOKED.build_key(id, serial)
+        await self.copies.delete(key)
+        self._schedule.pop(key, None)
+
+    async def run_once(self) -> Mapping[str, int]:
+        """Retry the revocations that are due, and remove expired copies. Also raises NotLeader, NoQuorum."""
+        revoked = 0
+        unavailable_issuers = set[str]()
+        due_keys = [key for key, check in self._schedule.items() if check.at <= trio.current_time()]
+        for key in due_keys:
+            if await self._process_due_copy(key, unavailable_issuers):
+                revoked += 1
+        return {
+            "revoked": revoked,
+            "left": self._count_in_state(_RevocationState.UNANSWERED) + self._count_in_state(_RevocationState.REFUSED),
+        }
+
+    async def _process_due_copy(self, key: str, unavailable_issuers: set[str]) -> bool:
+        """Retry, reschedule or remove one copy. Return True if its CA revoked the certificate."""
+        version = await self._read_copy(key)
+        if version is None:  # already removed elsewhere
+            self._schedule.pop(key, None)
+            return False
+        info = version.info
+        if info.valid and not info.unrevoked:
+            self._schedule[key] = self._check_at_expiry(info)
+            return False
+        if not info.valid and info.not_after is not None and info.not_after > self.deps.clock.certainly_passed_time():
+            # If the clock is right, no CA revokes it any more, so it does not count as pending.
+            self._schedule[key] = _ScheduledCheck(
+                trio.current_time() + _RETRY_REFUSED_SECONDS, _RevocationState.UNASKED
+            )
+            return False
+        if info.valid and not await self._retry_revocation(key, version, unavailable_issuers):
+            return False
+        await self.copies.delete(key)
+        self._schedule.pop(key, None)
+        if info.unrevoked:
+            _log.info(
+                "certificate revoked on retry"
+                if info.valid
+                else "certificate expired before its revocation succeeded; retries have stopped. No action is needed",
+                path=self.copies.stored.locate_path(key),
+            )
+        return info.valid
+
+    async def _retry_revocation(self, key: str, version: LoadedVersion, unavailable_issuers: set[str]) -> bool:
+        """Ask the CA again to revoke a certificate, and return True if it did."""
+        assert version.stored is not None, "a copy always has its certificate"
+        if version.info.issuer in unavailable_issuers:
+            return False
+        try:
+            await self.revoke(version.stored, version.reason)
+        except REVOCATION_ERRORS as error:
+            refused = is_revocation_refused(error)
+            self._schedule_retry(key, refused=refused)
+            if isinstance(error, IssuerUnavailable):
+                unavailable_issuers.add(version.info.issuer)
+            _log.info(
+                "certificate still not revoked; the revocation will be retried. If this persists, revoke the "
+                "certificate directly at the CA",
+                path=self.copies.stored.locate_path(key),
+                error=str(error),
+            )
+            if refused and version.stored.private_key:
+                await self._write_copy(attrs.evolve(version, info=replace(version.info, unrevoked=str(error))))
+            return False
+        return True
+
+    def _check_at_expiry(self, info: CertificateVersion) -> _ScheduledCheck:
+        remaining_seconds = (info.not_after - self.deps.clock.now()).total_seconds() if info.not_after else 0.0
+        return _ScheduledCheck(trio.current_time() + remaining_seconds, _RevocationState.UNASKED)
+
+    def _schedule_retry(self, key: str, *, refused: bool) -> None:
+        if refused:
+            delay = _RETRY_REFUSED_SECONDS
+            state = _RevocationState.REFUSED
+        else:
+            delay = _RETRY_UNANSWERED_SECONDS
+            state = _RevocationState.UNANSWERED
+        self._schedule[key] = _ScheduledCheck(trio.current_time() + delay, state)
+
+    async def _read_copy(self, key: str) -> LoadedVersion | None:
+        copy = await self.copies.stored.read_or_skip(key)
+        return None if copy is None else copy.to_version(self.deps.clock.now())
+
+    async def _read_folder(self, *names: str | CertificateId) -> Sequence[LoadedVersion]:
+        copies = await self.copies.stored.read_all_or_skip(keys.UNREVOKED.build_key(*names))
+        now = self.deps.clock.now()
+        return [copies[key].to_version(now) async for key in CooperativeIterator(sorted(copies))]
+
+
+def is_revocation_refused(error: AcmeManagerError) -> bool:
+    """Return True if the error is a refusal to revoke, rather than an outage or a rate limit."""
+    return not isinstance(error, IssuerUnavailable | IssuerRateLimited)

@@ -1,0 +1,37 @@
+"""Creates the revocation services, and registers the background tasks."""
+
+from __future__ import annotations
+
+from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.server.services.audit.certificates import CertificateAudit
+from acme_manager.server.services.certificate_store.archive import (
+    CertificateArchive,
+)
+from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
+from acme_manager.server.services.revocation.copies import REVOCATION_COPIES
+from acme_manager.server.services.revocation.revocation import RevocationService, Revoker, UnrevokedCertificates
+from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
+from acme_manager.server.services.revocation.signing import RevocationSigner
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
+
+
+def build_revocation_service(
+    deps: NodeDeps, progress: IssuanceStepPublisher, audit: CertificateAudit
+) -> RevocationService:
+    """Create the revocation service, and schedule the retries of failed revocations."""
+    revoked = RevokedSerials(deps)
+    versions = CertificateVersionStore(deps=deps, revoked=revoked)
+    signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
+    archive = CertificateArchive(deps.collections)
+    archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
+    revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
+    unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke, copies=deps.collections.open(REVOCATION_COPIES))
+    unrevoked.register_metrics()
+    revocations = RevocationService(
+        deps=deps, revoker=revoker, versions=versions, unrevoked=unrevoked, archiver=archiver
+    )
+    deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
+    return revocations

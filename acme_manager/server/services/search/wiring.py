@@ -1,0 +1,44 @@
+"""Creates the search services."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificates.wiring import CertificateServices
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.search.deleted import DeletedSearch
+from acme_manager.server.services.search.fingerprints import FingerprintCache
+from acme_manager.server.services.search.revoked import RevokedSearch
+from acme_manager.server.services.search.versions import VersionSearch
+from acme_manager.server.services.state.tables import LazyCertificateIndex
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class SearchServices:
+    """The indexes that the global search and the exports need besides the catalogue."""
+
+    versions: VersionSearch
+    deleted: DeletedSearch
+    revoked: RevokedSearch
+    wildcards: LazyCertificateIndex
+    fingerprints: FingerprintCache
+
+
+def build_search_services(deps: NodeDeps, certificates: CertificateServices, audit: AuditLog) -> SearchServices:
+    """Create the search services, which register their background loops."""
+    return SearchServices(
+        versions=VersionSearch(deps, certificates.deletion.revocations, certificates.deleted),
+        deleted=DeletedSearch(deps, certificates.deleted),
+        revoked=RevokedSearch(deps, audit),
+        wildcards=LazyCertificateIndex(deps.state.certificates, _list_wildcards),
+        fingerprints=FingerprintCache(deps),
+    )
+
+
+def _list_wildcards(certificate: Certificate) -> Sequence[str]:
+    return [name for name in collect_certificate_names(certificate.domain, certificate.san) if name.startswith("*.")]

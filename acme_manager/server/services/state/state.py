@@ -1,0 +1,409 @@
+"""The metadata of all certificates and all tokens, in memory: it answers every read.
+
+Storage is the source of truth. The shared map is a copy of it on all nodes, so that listing and authenticating need no
+request to storage, and work while it is unavailable.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager
+from datetime import datetime
+from typing import Any, TypeVar
+
+import attrs
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from acme_manager.common.errors import StillStarting
+from acme_manager.common.ports.cluster import Cluster, SharedMap
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Token, token_from_json, token_to_json
+from acme_manager.domain.bulk_operations.operation import (
+    NO_REQUIREMENTS,
+    BulkOperation,
+    BulkOperationKind,
+    BulkOperationRequirements,
+    compute_bulk_requirements,
+    compute_effective_issue_time,
+    find_required_revocation_reason,
+)
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    certificate_to_json,
+    decode_certificate_record,
+    parse_json_object,
+)
+from acme_manager.domain.certificates.confusables import ConfusableNameIndex
+from acme_manager.domain.certificates.disclosure import KeyDisclosure
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.limits.ca_budget import PlannedOrder
+from acme_manager.domain.renewal.plan import (
+    EMPTY_RENEWAL_STATE,
+    RenewalState,
+    get_validity_period,
+    renewal_state_from_json,
+    renewal_state_to_json,
+)
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.text.go_json import encode_go_json
+from acme_manager.server.services.state.loading import CertificateLoadProgress
+from acme_manager.server.services.state.serials import SerialIndex
+from acme_manager.server.services.state.tables import (
+    CertificateAccessIndex,
+    ReplicatedTable,
+    SharedMapRecords,
+    unavailable_as_outcome_unknown,
+)
+from acme_manager.server.services.state.team_index import TeamIndex
+from acme_manager.server.services.state.token_index import TokenIndex
+
+T = TypeVar("T")
+
+# the Go original's names for these keys
+_CERTIFICATE_PREFIX = "certificate/"
+TOKEN_PREFIX = "token/"  # noqa: S105 a key prefix
+TEAM_PREFIX = "team/"
+_GONE_PREFIX = "gone/"  # + "<bulk operation ID>/<key>" of a certificate that was deleted before it was processed
+_SERVED_PREFIX = "served/"  # likewise, for a drill's deployed certificate; the value is the delay in ms
+_SPARED_PREFIX = "spared/"  # likewise, for a replaced certificate whose predecessors were not all revoked
+_COMPLETE_KEY = "complete"  # holds the map version at which a leader had read everything from storage
+_ACCESS_LOADED_KEY = "access-loaded"  # likewise, for the records that authorize and validate writes
+
+
+class ClusterState:
+    """This node's decoded copy: the tables follow the shared map, which only the leader writes.
+
+    Until `loaded` is set the tables are incomplete, so a missing record means nothing.
+    """
+
+    def __init__(self, shared: SharedMap) -> None:
+        self._shared = shared
+        certificate_entries = SharedMapRecords(
+            shared,
+            _CERTIFICATE_PREFIX,
+            self._decode_certificate,
+            lambda certificate: msgspec.json.encode(certificate_to_json(certificate)),
+        )
+        self.certificates = ReplicatedTable(certificate_entries)
+        self.access_index = CertificateAccessIndex(self.certificates)
+        self.serials = SerialIndex(shared, self.certificates, self.get_renewal_state)
+        self.namesakes = ConfusableNameIndex()
+        self.certificates.add_listener(self._on_certificate_changed)
+        self.tokens = _make_json_replicated_table(
+            shared, TOKEN_PREFIX, lambda *args: self.preserve_token_read_limit(token_from_json(*args)), token_to_json
+        )
+        self.token_index = TokenIndex(self.tokens)
+        self.operations = ReplicatedTable(SharedMapRecords(shared, "operation/", BulkOperation))
+        # By the certificate's key:
+        self.renewals = _make_json_replicated_table(
+            shared, "renewal/", self._decode_renewal_state, renewal_state_to_json
+        )
+        self.disclosures = ReplicatedTable(SharedMapRecords(shared, "disclosed/", KeyDisclosure))
+        self.teams = ReplicatedTable(SharedMapRecords(shared, TEAM_PREFIX, Team))  # by owner
+        self.team_index = TeamIndex(self.teams)
+        self.operations.add_listener(self._invalidate_open_operations)
+        self.keys_with_pasted_private_key: set[str] = set()  # certificates whose map entry contains a private key
+        self._known_clean_entries: Mapping[str, bytes] = {}  # checked for private keys, and being published
+        self._open_operations: tuple[BulkOperation, ...] | None = ()
+        self.preloaded_tables: set[ReplicatedTable[Any]] = set()  # of collections, filled without a leader
+        self.loaded = trio.Event()
+        self._loaded_certificates: Sized = self.certificates
+        self._expected_count = 0
+        self.load_progress = CertificateLoadProgress()  # until `loaded` is set
+        self._complete = trio.Event()
+        self.load_started_at = -math.inf  # monotonic time at which `wait_until_caught_up` began
+
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
+        """Keep the tables up to date while the block runs."""
+        with (
+            self.certificates.subscribed(),
+            self.tokens.subscribed(),
+            self.renewals.subscribed(),
+            self.operations.subscribed(),
+            self.disclosures.subscribed(),
+            self.teams.subscribed(),
+            self.serials.subscribed(),
+            self._shared.watch(_COMPLETE_KEY, lambda _key, value: self._complete.set() if value else None),
+        ):
+            yield
+
+    def publish_certificate(self, certificate: Certificate) -> None:
+        """Publish a stored certificate to every node. Raises OutcomeUnknown."""
+        self.certificates.publish(certificate.id.key, certificate)
+
+    def encode_certificate(self, certificate: Certificate) -> bytes:
+        """Return a certificate's record as JSON. Reuses the map's bytes if they are equal, to save memory."""
+        text = encode_go_json(certificate_to_json(certificate))
+        shared = self.certificates.entries.get_raw(certificate.key)
+        return shared if shared == text else text
+
+    def publish_encoded_certificates(self, texts: Mapping[str, bytes]) -> None:
+        """Republish encoded certificates that a leader has already checked for private keys. Raises OutcomeUnknown."""
+        self._known_clean_entries = texts
+        try:
+            with unavailable_as_outcome_unknown():
+                self._shared.put_all({_CERTIFICATE_PREFIX + key: text for key, text in texts.items()})
+        finally:
+            self._known_clean_entries = {}
+
+    def unpublish_certificate(self, key: str, *, revoked: bool = False) -> None:
+        """Remove a deleted certificate from every node. Raises OutcomeUnknown."""
+        with unavailable_as_outcome_unknown():
+            if self.open_operations and (certificate := self.certificates.get(key)) is not None:
+                self._record_deleted_before_processing(certificate, revoked=revoked)
+            self.certificates.entries.remove(key)
+            self.publish_renewal_state(key, EMPTY_RENEWAL_STATE)
+
+    def _record_deleted_before_processing(self, certificate: Certificate, *, revoked: bool) -> None:
+        """Record which bulk operations will never process a certificate. A revocation satisfies revoke operations."""
+        renewal_state = self.get_renewal_state(certificate)
+        for operation in self.open_operations:
+            is_pending = (
+                operation.is_pending_for(certificate, renewal_state)
+                or operation.find_serials_awaiting_renewal(certificate, 0)
+                or operation.find_serials_to_revoke(certificate, 0)
+            )
+            if is_pending and not (revoked and operation.kind is BulkOperationKind.REVOKE):
+                self._shared.put(f"{_GONE_PREFIX}{operation.id}/{certificate.id.key}", b"1")
+
+    def count_deleted_before_processing(self, operation: BulkOperation) -> int:
+        """Return how many certificates were deleted before an unfinished bulk operation processed them."""
+        start = f"{_GONE_PREFIX}{operation.id}/"
+        keys = (key.removeprefix(start) for key, _ in self._shared.items(start))
+        return sum(self.certificates.get(key) is None for key in keys)  # others have been restored or requested again
+
+    def record_revocation_skipped(self, old: Certificate) -> None:
+        """Record that bulk operations have not revoked a replaced certificate. Raises OutcomeUnknown."""
+        with unavailable_as_outcome_unknown():
+            for operation in self.open_operations:
+                # The CA's renewal information for the old certificate is no longer available.
+                selected = attrs.evolve(operation, selector=attrs.evolve(operation.selector, ari=False))
+                if operation.revoke and selected.is_pending_for(old, EMPTY_RENEWAL_STATE):
+                    self._shared.put(f"{_SPARED_PREFIX}{operation.id}/{old.id.key}", b"1")
+
+    def keys_with_revocation_skipped(self, operation: BulkOperation) -> Sequence[str]:
+        """Return the keys of certificates whose predecessors an unfinished bulk operation has not revoked."""
+        start = f"{_SPARED_PREFIX}{operation.id}/"
+        return [key.removeprefix(start) for key, _ in self._shared.items(start)]
+
+    def record_drill_deployment(self, operation: BulkOperation, key: str, elapsed_ms: int) -> None:
+        """Publish how long a drill's certificate took to be deployed. Raises OutcomeUnknown."""
+        with unavailable_as_outcome_unknown():
+            self._shared.put(f"{_SERVED_PREFIX}{operation.id}/{key}", b"%d" % elapsed_ms)
+
+    def drill_deployment_times(self, operation: BulkOperation) -> Mapping[str, int]:
+        """Return the deployment time in milliseconds of each deployed certificate of a drill, by key."""
+        start = f"{_SERVED_PREFIX}{operation.id}/"
+        return {key.removeprefix(start): int(value) for key, value in self._shared.items(start)}
+
+    def get_renewal_state(self, certificate: Certificate) -> RenewalState:
+        """Return the renewal state of this exact certificate, not of its predecessor."""
+        return (self.renewals.get(certificate.key) or EMPTY_RENEWAL_STATE).for_fingerprint(certificate.fingerprint)
+
+    def publish_renewal_state(self, key: str, state: RenewalState) -> None:
+        """Publish a renewal state to every node, if it has changed. Raises OutcomeUnknown."""
+        if state == RenewalState(leaf=state.leaf):
+            if self.renewals.get(key) is not None:
+                self.renewals.unpublish(key)
+        elif state != self.renewals.get(key):
+            self.renewals.publish(key, state)
+
+    def describe_order_for_rate_limits(
+        self, issuer: str, names: tuple[Identifier, ...], existing: Certificate | None, at: datetime
+    ) -> PlannedOrder:
+        """Return an order as the CA counts it. Replacing an `existing` certificate of the same CA counts less."""
+        validity = get_validity_period(existing) if existing else None
+        expires = validity.end if validity else None
+        if existing is None or issuer != existing.actual_issuer:
+            return PlannedOrder(identifiers=names, expires=expires)
+        ari = self.get_renewal_state(existing).ari
+        return PlannedOrder(
+            identifiers=names,
+            renewal=set(names) == set(existing.identifiers),
+            ari=ari is not None and ari.contains(at),
+            expires=expires,
+        )
+
+    @property
+    def open_operations(self) -> tuple[BulkOperation, ...]:
+        """Operations that are running or paused."""
+        if self._open_operations is None:
+            self._open_operations = tuple(
+                operation for _, operation in self.operations.items() if not operation.state.is_final
+            )
+        return self._open_operations
+
+    def bulk_requirements_for(self, certificate: Certificate) -> BulkOperationRequirements:
+        """Return the requirements that open bulk operations place on this exact certificate."""
+        if not (operations := self.open_operations):
+            return NO_REQUIREMENTS
+        return compute_bulk_requirements(operations, certificate, self.get_renewal_state(certificate))
+
+    def get_renewal_issuer(self, certificate: Certificate) -> str:
+        """Return the issuer that is to renew a certificate, which may be the target of a running move."""
+        return self.bulk_requirements_for(certificate).move_to or certificate.next_issuer
+
+    def bulk_revocation_reason_for(self, old: Certificate) -> RevocationReason | None:
+        """Return the reason with which bulk operations revoke a certificate after its replacement, or None."""
+        return find_required_revocation_reason(self.open_operations, old, self.get_renewal_state(old))
+
+    def is_scheduled_for_revocation(self, certificate: Certificate) -> bool:
+        """Return whether an operation is going to revoke and delete a certificate."""
+        renewal_state = self.get_renewal_state(certificate)
+        return any(
+            operation.kind is BulkOperationKind.REVOKE and operation.is_pending_for(certificate, renewal_state)
+            for operation in self.open_operations
+        )
+
+    def effective_issue_time(
+        self, new: Certificate, now: int, applied_operation_ids: Collection[str], *, is_first_version: bool
+    ) -> int:
+        """Return when a new certificate counts as issued, for operations (domain/bulk_operations/operation.py)."""
+        previous = self.certificates.get(new.key)
+        operations = []
+        for operation in self.open_operations:
+            if previous is None:  # a new leader may not have loaded the predecessor yet
+                is_successor = not is_first_version
+            else:
+                is_successor = operation.is_pending_for(previous, self.get_renewal_state(previous))
+            # A confirmed selection can't have the new certificate, so the filters decide about a successor.
+            operations.append(attrs.evolve(operation, confirmed=None) if is_successor else operation)
+        return compute_effective_issue_time(operations, new, self.get_renewal_state(new), now, applied_operation_ids)
+
+    def remove_progress_of_ended_operations(self) -> None:
+        """Remove the entries about single certificates of bulk operations that have ended. Raises OutcomeUnknown."""
+        open_ids = {operation.id for operation in self.open_operations}
+        with unavailable_as_outcome_unknown():
+            for prefix in (_GONE_PREFIX, _SPARED_PREFIX, _SERVED_PREFIX):
+                for key, _ in list(self._shared.items(prefix)):
+                    if key.removeprefix(prefix).partition("/")[0] not in open_ids:
+                        self._shared.remove(key)
+
+    def get_team(self, owner: str) -> Team:
+        """Return an owner's team settings, or the defaults."""
+        return self.teams.get(owner) or Team()
+
+    def is_key_disclosed(self, certificate: Certificate) -> bool:
+        """Return whether others may have seen the private key that this certificate has."""
+        disclosure = self.disclosures.get(certificate.id.key)
+        return disclosure is not None and disclosure.applies_to(certificate)
+
+    def announce_access_loaded(self, version: str) -> None:
+        """Announce that the map has everything that authorizes and validates writes. Raises NotLeader, NoQuorum."""
+        self._shared.put(_ACCESS_LOADED_KEY, version.encode())
+
+    def get_access_loaded_stamp(self, term: int) -> str | None:
+        """Return the version at which a term's leader had loaded what authorizes writes, or None if it has not."""
+        # Leaders of earlier releases announce only the complete load.
+        return self._get_stamp_of_term(_ACCESS_LOADED_KEY, term) or self.get_load_complete_stamp(term)
+
+    def get_load_complete_stamp(self, term: int) -> str | None:
+        """Return the version at which a term's leader had also loaded the certificates, or None if it has not."""
+        return self._get_stamp_of_term(_COMPLETE_KEY, term)
+
+    def _get_stamp_of_term(self, key: str, term: int) -> str | None:
+        version = (self._shared.get(key) or b"").decode()
+        return version if version.startswith(f"{term}.") else None
+
+    def announce_load_complete(self, version: str) -> None:
+        """Announce that the map contains all of storage as of `version`. Raises NotLeader, NoQuorum."""
+        self._shared.put(_COMPLETE_KEY, version.encode())
+        self.loaded.set()
+
+    @property
+    def is_cold_start(self) -> bool:
+        """Whether no leader has loaded storage since the first node of the cluster started."""
+        return self._shared.get(_COMPLETE_KEY) is None
+
+    async def wait_until_caught_up(self, cluster: Cluster) -> None:
+        """Wait until this copy has everything that a leader has found in storage, and mark it as loaded."""
+        self.load_started_at = trio.current_time()
+        await self._complete.wait()
+        await cluster.wait_for_stamp((self._shared.get(_COMPLETE_KEY) or b"").decode())
+        await self.certificates.drop_unshared()
+        await self.tokens.drop_unshared()
+        while self.preloaded_tables:
+            await self.preloaded_tables.pop().drop_unshared()
+        await self.certificates.sort_cooperatively()
+        self.loaded.set()
+
+    async def preload(self, certificates: Iterable[Certificate], tokens: Iterable[Token]) -> None:
+        """Answer reads from what this node has found in storage itself, until there is a leader."""
+        async for certificate in CooperativeIterator(certificates):
+            if self._complete.is_set():
+                return  # `wait_until_caught_up` has begun to remove unshared records
+            if self.certificates.get(certificate.id.key) is None:
+                self.certificates.put(certificate.id.key, certificate)
+        for token in tokens:
+            if self.tokens.get(token.id) is None:
+                self.tokens.put(token.id, token)
+        self.loaded.set()
+
+    def set_expected_certificate_count(self, count: int, loaded_so_far: Sized | None = None) -> None:
+        """Set the total for progress messages. `loaded_so_far` holds loaded certificates that are not in the table."""
+        self._expected_count = count
+        self._loaded_certificates = self.certificates if loaded_so_far is None else loaded_so_far
+
+    def require_loaded(self, owner: str | None = None) -> None:
+        """Raise StillStarting while the tables, or the certificates of `owner`, are incomplete."""
+        if not self.loaded.is_set() and not self.load_progress.is_owner_loaded(owner):
+            if owner is not None:
+                self.load_progress.prioritize_owner(owner)  # so that a retry succeeds sooner
+            raise self._still_starting_error()
+
+    def _still_starting_error(self) -> StillStarting:
+        return StillStarting(len(self._loaded_certificates), self._expected_count)
+
+    async def check_loaded(self) -> str | None:
+        """Return None once the state is loaded, otherwise a progress message. This is a health check."""
+        return None if self.loaded.is_set() else str(self._still_starting_error())
+
+    def _on_certificate_changed(self, key: str) -> None:
+        if self.certificates.get(key) is None:
+            self.namesakes.remove(key)
+            self.keys_with_pasted_private_key.discard(key)
+        else:
+            self.namesakes.add(key)
+
+    def _decode_certificate(self, key: str, value: bytes) -> Certificate:
+        certificate, has_private_key = decode_certificate_record(value, known_clean=key in self._known_clean_entries)
+        if has_private_key:
+            self.keys_with_pasted_private_key.add(key)
+        else:
+            self.keys_with_pasted_private_key.discard(key)
+        return certificate
+
+    def _decode_renewal_state(self, key: str, record: Mapping[str, Any]) -> RenewalState:
+        state = renewal_state_from_json(record)
+        certificate = self.certificates.get(key)
+        if certificate is not None and certificate.fingerprint == state.leaf:
+            return replace(state, leaf=certificate.fingerprint)  # the same text in memory
+        return state
+
+    def _invalidate_open_operations(self, _id: str) -> None:
+        self._open_operations = None
+
+    def preserve_token_read_limit(self, token: Token) -> Token:
+        """Return the token with its previous read limit, because a leader of the first release drops that field."""
+        current = self.tokens.get(token.id)
+        limited = token.has_restrictions and current is not None and current.limits_reading
+        return attrs.evolve(token, limits_reading=True) if limited else token
+
+
+def _make_json_replicated_table(
+    shared: SharedMap,
+    prefix: str,
+    from_json: Callable[[str, dict[str, Any]], T],
+    to_json: Callable[[T], Mapping[str, Any]],
+) -> ReplicatedTable[T]:
+    def encode_record(record: T) -> bytes:
+        return msgspec.json.encode(to_json(record))
+
+    return ReplicatedTable(
+        SharedMapRecords(shared, prefix, lambda key, value: from_json(key, parse_json_object(value)), encode_record)
+    )

@@ -1,0 +1,1 @@
+"""Reads and writes installation files for `init`, `invite` and `join`."""

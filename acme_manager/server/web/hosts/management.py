@@ -1,0 +1,336 @@
+"""The pages that list, add and remove hosts.
+
+`/ui/hosts` and `/ui/host` show the certificates that each host has and serves according to its last report, until the
+host is dismissed or removed. Removing a host revokes its token. Machines that share a name are distinguished by their
+certificate downloads.
+
+`/ui/host-add` generates the install command for a certificate, and shows the progress of its hosts live. The command
+fetches a script (install_scripts.py), which runs the agent's `setup`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from glob import escape
+from itertools import islice
+from operator import attrgetter, itemgetter
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+from quart import Blueprint, Response
+
+from acme_manager.common.errors import InvalidRequest, NotFound
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.titles import format_certificate_title, reveal_hidden_whitespace
+from acme_manager.domain.hosts.service_snippets import (
+    AGENT_CERTIFICATE_FOLDER,
+    build_agent_config_entry,
+    get_entry_file_stem,
+)
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.search import SearchTerms, matches_search_terms, parse_search_terms
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
+from acme_manager.server.actions.hosts.enrollment import (
+    cancel_install_command,
+    create_enrollment,
+    list_host_setup_statuses,
+    list_install_command_warnings,
+    list_open_install_commands,
+)
+from acme_manager.server.actions.hosts.management import (
+    build_upgrade_advice,
+    dismiss_hosts,
+    find_enrolled_machines,
+    request_redeployment,
+)
+from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
+from acme_manager.server.http_server.middleware import with_audit_action
+from acme_manager.server.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.responses.json import stream_json_list
+from acme_manager.server.services.access.tokens.service import compute_secret_version
+from acme_manager.server.services.hosts.status.evaluator import HostState
+from acme_manager.server.services.hosts.status.queries import HostQuery
+from acme_manager.server.web.access.viewer import get_current_viewer, reauthenticate_viewer
+from acme_manager.server.web.hosts.rows import build_host_row, can_submit_host_forms
+from acme_manager.server.web.rendering.features import get_features_in_use
+from acme_manager.server.web.rendering.forms import Form, form_handler, form_page, read_authenticated_form
+from acme_manager.server.web.rendering.page import redirect_to, render_page, render_page_or_json, wants_json
+from acme_manager.server.web.rendering.paging import PAGE_SIZE, paginate, parse_page_request
+
+routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
+
+_MACHINE_FIELD = "machine"
+
+
+class HostsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/hosts`."""
+
+    q: str = ""
+    status: Annotated[HostState | None, DEFAULT_IF_INVALID] = None
+    owner: str = ""
+    certificate: str = ""
+
+
+class HostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/host`."""
+
+    host: str = ""
+    owner: str = ""
+
+
+class AddHostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/host-add`."""
+
+    certificate: str = ""
+    enrollment_id: str = msgspec.field(default="", name="line")
+
+
+@routes.get("/hosts")
+async def show_hosts_page() -> Response:
+    """Show the Hosts page, or return all matching hosts as JSON."""
+    viewer = await get_current_viewer()
+    hosts = current_services().catalogue.hosts
+    query = _parse_host_query()
+    if wants_json():
+        return stream_json_list(
+            (await hosts.query_hosts(viewer.read_access, replace(query, offset=0, limit=None, after=None))).hosts
+        )
+    page = await hosts.query_hosts(viewer.read_access, query)
+    totals = await hosts.count_hosts(viewer.read_access)
+    upgrade = build_upgrade_advice(totals.outdated_agents)
+    removable_counts = totals.removable_by_owner.items()
+    return await render_page(
+        "hosts/list.html",
+        viewer,
+        rows=[build_host_row(viewer, host, upgrade.version) for host in page.hosts],
+        page=page,
+        query=query,
+        totals=totals,
+        owner_options=[(owner, reveal_hidden_whitespace(owner)) for owner in sorted(totals.by_owner)],
+        removable_count=sum(count for owner, count in removable_counts if can_submit_host_forms(viewer, owner)),
+        unreported_machines=_find_unreported_machines(viewer, parse_search_terms(query.q)),
+        endpoint=current_server_endpoint(),
+        upgrade=upgrade,
+    )
+
+
+@routes.get("/host")
+async def show_host_page() -> Response:
+    """Show a host's status, certificates and CRLs. Raises NotFound, also for a host that the viewer may not see."""
+    viewer = await get_current_viewer()
+    query = parse_query(HostPageQuery)
+    name = query.host
+    host = current_services().catalogue.hosts.get_host(viewer.read_access, query.owner or viewer.owner, name)
+    if host is None:
+        raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
+    newest_agent_version = current_services().catalogue.hosts.read_newest_agent_version()
+    return await render_page_or_json(
+        "hosts/detail.html",
+        viewer,
+        host,
+        row=build_host_row(viewer, host, newest_agent_version),
+        page=await paginate(host.certificates, attrgetter("sort_key")),
+    )
+
+
+def _parse_host_query() -> HostQuery:
+    """Return the filters and the page in the query string. An unknown status selects all hosts."""
+    query = parse_query(HostsPageQuery)
+    page = parse_page_request()
+    return HostQuery(
+        q=query.q,
+        status=query.status,
+        owner=query.owner,
+        certificate=query.certificate,
+        offset=page.offset,
+        limit=page.limit,
+        after=page.after,
+    )
+
+
+def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequence[EnrolledMachine]:
+    """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
+    if not viewer.is_admin_or_auditor:
+        return ()
+    tokens = current_services().access.host_enrollment.find_tokens_without_reports(current_services().activity.reports)
+    matching = (
+        token
+        for token in tokens
+        if matches_search_terms(search_words, normalize_for_search(f"{token.host} {token.username}"))
+    )
+    return [EnrolledMachine(token) for token in islice(matching, PAGE_SIZE)]
+
+
+@form_handler(routes, "hosts-dismiss", "host.dismiss")
+async def submit_dismiss_hosts(viewer: Viewer, form: Form) -> Response:
+    """Remove one host from the list, or all offline hosts if the form names none."""
+    await dismiss_hosts(viewer, form.sent.get("owner", ""), form.sent.get("host", ""))
+    return redirect_to("hosts", flash="dismissed-host")
+
+
+@form_handler(routes, "hosts-redeliver", "host.redeliver")
+async def submit_redeploy_certificates(viewer: Viewer, form: Form) -> Response:
+    """Make the agent redeploy a deployment target's certificates, regardless of any backoff."""
+    request_redeployment(viewer, form["owner"], form["host"])
+    return redirect_to("hosts", flash="redelivering")
+
+
+class EnrolledMachine:
+    """An enrolled machine: its token, the certificates that the token covers, and their downloads, latest first.
+
+    For a token that belongs to no host, only the owner and purpose are shown: it may cover thousands of certificates.
+    """
+
+    def __init__(self, token: Token) -> None:
+        self.token = token
+        actor = f"token {token.id}"
+        self.certificates = current_services().certificates.actions.list(token.granted_access) if token.host else ()
+        token_fetches = [
+            fetch
+            for certificate in self.certificates
+            for fetch in current_services().activity.fetches.latest_fetches(certificate.id)
+            if fetch.by == actor
+        ]
+        token_fetches.sort(key=lambda fetch: fetch.at)
+        latest_by_address = {fetch.address: fetch for fetch in token_fetches}
+        self.fetches = list(reversed(latest_by_address.values()))
+        # The checkbox value includes the token's version, so a token that was replaced meanwhile is not revoked.
+        self.value = f"{token.id}:{compute_secret_version(token)}"
+
+
+@form_page(routes, "host-remove")
+async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before revoking the machines that report as a host, or the machine with a token ID."""
+    token_id = form["id"]
+    host = form.sent.get("host", "")
+    tokens = find_enrolled_machines(viewer, form.sent.get("owner", ""), host, token_id)
+    return await render_page(
+        "hosts/remove.html",
+        viewer,
+        host=host or tokens[0].host,
+        owner=tokens[0].username,
+        token_id=token_id,
+        impact=await current_services().impact.analyze_loss_of_tokens("host", host, tokens),
+        machines=[EnrolledMachine(token) for token in tokens],
+        failure=error,
+    )
+
+
+@show_remove_host_form.on_submit("token.revoke")
+async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
+    """Revoke the tokens of the chosen machines."""
+    viewer.require_token_manager(viewer.owner)
+    request = current_request()
+    checkbox_values = (value.rpartition(":") for value in form.get_values(_MACHINE_FIELD))
+    versions_by_token_id = {token_id: version for token_id, _, version in checkbox_values}
+    request.set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=", ".join(versions_by_token_id)))
+    tokens = [current_services().access.tokens.get_token(token_id) for token_id in versions_by_token_id]
+    if not tokens or not all(viewer.can_manage_tokens(token.username) for token in tokens):
+        raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
+    form.require_typed_confirmation(form["host"] or tokens[0].username)
+    await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id, dismiss_hosts=True)
+    request.audit_action = None  # each revoked token already has its own audit entry
+    return redirect_to("hosts", flash="host-removed")
+
+
+_MAX_CERTIFICATE_CHOICES = 500
+
+
+@routes.get("/host-add")
+async def show_add_host_page() -> Response:
+    """Offer the certificates that a host can get, or show the hosts of the selected certificate."""
+    viewer = await get_current_viewer()
+    key = parse_query(AddHostPageQuery).certificate
+    if not viewer.auditor:
+        viewer.require_token_manager(viewer.owner)
+    return await _render_add_host_page(
+        viewer,
+        _find_visible_certificate(viewer, key) if key else None,
+        enrollment_id=parse_query(AddHostPageQuery).enrollment_id,
+    )
+
+
+@routes.post("/host-add")
+@with_audit_action("host.invite")
+async def submit_generate_install_command() -> Response:
+    """Create an enrollment token, and show the install command once."""
+    _, form = await read_authenticated_form()
+    viewer = await reauthenticate_viewer()
+    viewer.require_token_manager(viewer.owner)
+    form.reject_private_keys()
+    enrollment = await create_enrollment(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    return await _render_add_host_page(
+        viewer, enrollment.certificate, enrollment.command, enrollment.expires, enrollment_id=enrollment.code.host_id
+    )
+
+
+@routes.get("/install-commands")
+async def show_install_commands_page() -> Response:
+    """List the install commands that can still be used."""
+    viewer = await get_current_viewer()
+    commands = await list_open_install_commands(viewer)
+    return await render_page(
+        "hosts/install_commands.html", viewer, page=await paginate(commands, attrgetter("sort_key"))
+    )
+
+
+@form_handler(routes, "install-command-cancel", "host.cancel_invitation")
+async def submit_cancel_install_command(viewer: Viewer, form: Form) -> Response:
+    """Cancel an install command."""
+    await cancel_install_command(viewer, form["id"])
+    return redirect_to("install-commands", flash="install-command-cancelled")
+
+
+def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
+    return current_services().certificates.actions.get_metadata(CertificateId.from_key(key), viewer.read_access)
+
+
+async def _render_add_host_page(
+    viewer: Viewer,
+    certificate: Certificate | None,
+    command: str = "",
+    expires: datetime | None = None,
+    *,
+    enrollment_id: str = "",
+) -> Response:
+    """Render the page. `enrollment_id` identifies the last command's token, whose host may have reported an error."""
+    services = current_services()
+    installable: Sequence[Certificate] = ()
+    key_on_host_count = 0
+    key_file_pattern = ""  # for Ansible's `creates`
+    if certificate:
+        file_stem = get_entry_file_stem(build_agent_config_entry(certificate))
+        key_file_pattern = escape(f"{AGENT_CERTIFICATE_FOLDER}{file_stem}.key")
+    else:
+        installable = services.access.host_enrollment.list_installable_certificates(
+            viewer.read_access, _MAX_CERTIFICATE_CHOICES
+        )
+        key_on_host_count = services.access.host_enrollment.count_with_key_on_host(viewer.read_access)
+    options = ((choice.key, _describe_certificate_choice(choice)) for choice in installable)
+    return await render_page(
+        "hosts/add.html",
+        viewer,
+        certificate=certificate,
+        certificate_options=sorted(options, key=itemgetter(1)),
+        has_more_certificates=len(installable) == _MAX_CERTIFICATE_CHOICES,
+        command=command,
+        unattended_command=make_command_unattended(command),
+        key_file_pattern=key_file_pattern,
+        expires=expires,
+        install_warnings=list_install_command_warnings(),
+        endpoint=current_server_endpoint(),
+        key_on_host_count=key_on_host_count,
+        enrollment_id=enrollment_id,
+        setup_statuses=await list_host_setup_statuses(certificate, enrollment_id) if certificate else (),
+    )
+
+
+def _describe_certificate_choice(certificate: Certificate) -> str:
+    owner = f", owner {certificate.owner}" if get_features_in_use().owners else ""
+    return f"{format_certificate_title(certificate)} (issuer {certificate.issuer}{owner})"

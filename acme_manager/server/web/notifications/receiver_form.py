@@ -1,0 +1,132 @@
+"""Converts between the form of a notification receiver and its settings. The form never shows a stored secret."""
+
+from __future__ import annotations
+
+import base64
+import functools
+import re
+import secrets
+import zoneinfo
+from collections.abc import Mapping, Sequence
+from urllib.parse import quote, urlencode
+
+from acme_manager.domain.notifications.receiver_urls import ReceiverType
+from acme_manager.domain.text.validation_errors import ValidationErrorCollector
+from acme_manager.domain.times import format_approximate_duration
+from acme_manager.server.actions.notifications import ReceiverParams
+from acme_manager.server.notifiers.send import SIGNING_SECRET_PREFIX
+from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.web.rendering.forms import Form
+
+TYPE_LABELS: Mapping[ReceiverType, str] = {
+    ReceiverType.SLACK: "Slack",
+    ReceiverType.TEAMS: "Microsoft Teams",
+    ReceiverType.EMAIL: "Email",
+    ReceiverType.PAGERDUTY: "PagerDuty",
+    ReceiverType.WEBHOOK: "Webhook",
+    ReceiverType.APPRISE: "Other service",
+}
+_DELAY_CHOICES_SECONDS = (60, 300, 900, 3600, 4 * 3600)
+_SIGNING_KEY_BYTES = 32
+_EMAIL_FIELDS = ("smtp_server", "smtp_user", "smtp_password", "sender", "recipients")
+_PAGERDUTY_FIELDS = ("integration_key", "api_key")
+_SMTP_SERVER = re.compile(r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?")
+_EMAIL_ADDRESS = re.compile(r"[^@\s]+@[^@\s]+")
+_SMTP_SCHEMES = {"starttls": "mailtos", "ssl": "mailtos", "insecure": "mailto"}  # by Apprise's option `mode`
+
+
+def build_initial_form(receiver_type: ReceiverType) -> Form:
+    """Return the form for a new receiver. A webhook gets a random signing secret."""
+    fields = dict(receiver_to_form(StoredReceiver(name="", to="")).fields)
+    if receiver_type is ReceiverType.WEBHOOK:
+        key = base64.b64encode(secrets.token_bytes(_SIGNING_KEY_BYTES)).decode()
+        fields["signing_secret"] = (SIGNING_SECRET_PREFIX + key,)
+    return Form(fields)
+
+
+def receiver_to_form(receiver: StoredReceiver) -> Form:
+    """Return the form filled in with a receiver's settings, except its secrets."""
+    fields = {
+        "min_severity": receiver.min_severity,
+        "owners": " ".join(receiver.owners),
+        "quiet_hours": "\n".join(receiver.quiet_hours),
+        "timezone": receiver.timezone,
+        "delay_seconds": str(int(receiver.after)),
+        "digest": "on" if receiver.digest else "",
+    }
+    return Form({name: (value,) for name, value in fields.items()})
+
+
+def parse_receiver_form(form: Form, *, is_new: bool) -> ReceiverParams:
+    """Return the settings in a submitted form. Raises InvalidRequest.
+
+    If the fields for the connection of an existing receiver are empty, the result has no URL, which keeps the old one.
+    """
+    url = form["url"]
+    if form["type"] == ReceiverType.EMAIL and (is_new or any(form[name] for name in _EMAIL_FIELDS)):
+        url = _build_email_url(form)
+    if form["type"] == ReceiverType.PAGERDUTY and (is_new or any(form[name] for name in _PAGERDUTY_FIELDS)):
+        url = _build_pagerduty_url(form)
+    return ReceiverParams(
+        type=form["type"],
+        url=url,
+        signing_secret=form["signing_secret"],
+        min_severity=form["min_severity"],
+        owners=form.get_words("owners"),
+        quiet_hours=tuple(filter(None, map(str.strip, form["quiet_hours"].splitlines()))),
+        timezone=form["timezone"] or "UTC",
+        delay_seconds=form.get_int("delay_seconds"),
+        digest=form.is_checked("digest"),
+    )
+
+
+def list_delay_options(selected: str) -> Sequence[tuple[str, str]]:
+    """Return the values and labels of the delays, including a `selected` delay that was set through the API."""
+    options = {str(seconds): format_approximate_duration(seconds) for seconds in _DELAY_CHOICES_SECONDS}
+    options.setdefault(selected, f"{selected} seconds")
+    return list(options.items())
+
+
+@functools.cache
+def list_time_zones() -> Sequence[str]:
+    """Return the names of the time zones that the form suggests."""
+    return ["UTC", *sorted(name for name in zoneinfo.available_timezones() if "/" in name)]
+
+
+def _build_email_url(form: Form) -> str:
+    errors = ValidationErrorCollector()
+    recipients = form.get_words("recipients")
+    if not _SMTP_SERVER.fullmatch(form["smtp_server"]):
+        errors.add_error("smtp_server", "Enter a host name, with an optional port, such as mail.example.com:587.")
+    if form["smtp_security"] not in _SMTP_SCHEMES:
+        errors.add_error("smtp_security", "Choose how the connection is encrypted.")
+    if form["smtp_user"] and not form["smtp_password"]:
+        errors.add_error("smtp_password", "Enter the user's password, or remove the user name.")
+    if form["smtp_password"] and not form["smtp_user"]:
+        errors.add_error("smtp_user", "Enter the user name that belongs to the password.")
+    if not _EMAIL_ADDRESS.fullmatch(form["sender"]):
+        errors.add_error("sender", "Enter an email address, such as acme@example.com.")
+    if not recipients or not all(map(_EMAIL_ADDRESS.fullmatch, recipients)):
+        errors.add_error("recipients", "Enter email addresses, separated by commas.")
+    errors.raise_if_any()
+    credentials = ""
+    if form["smtp_user"]:
+        credentials = f"{quote(form['smtp_user'], safe='')}:{quote(form.sent['smtp_password'], safe='')}@"
+    options = {
+        "mode": form["smtp_security"],
+        "smtp": re.sub(r":[0-9]+$", "", form["smtp_server"]),  # or Apprise chooses the server for well-known domains
+        "from": form["sender"],
+        "to": ",".join(recipients),
+    }
+    scheme = _SMTP_SCHEMES[form["smtp_security"]]
+    return f"{scheme}://{credentials}{form['smtp_server']}?{urlencode(options, quote_via=quote)}"
+
+
+def _build_pagerduty_url(form: Form) -> str:
+    errors = ValidationErrorCollector()
+    for name in _PAGERDUTY_FIELDS:
+        if not form[name]:
+            errors.add_error(name, "Enter the key from PagerDuty.")
+    errors.raise_if_any()
+    region = "?region=eu" if form["region"] == "eu" else ""
+    return f"pagerduty://{quote(form['integration_key'], safe='')}@{quote(form['api_key'], safe='')}{region}"

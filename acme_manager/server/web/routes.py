@@ -1,0 +1,80 @@
+"""All routes of the web UI."""
+
+from __future__ import annotations
+
+from quart import Blueprint
+
+from acme_manager.server.web import (
+    acme_server,
+    bulk_operations,
+    cluster,
+    discovery,
+    dns,
+    endpoints,
+    issuers,
+    legacy,
+    manual,
+    private_ca,
+    search,
+)
+from acme_manager.server.web.access import (
+    approvals,
+    login,
+    offboarding,
+    restore_review,
+    teams,
+    token_list,
+    tokens,
+    users,
+)
+from acme_manager.server.web.audit import log
+from acme_manager.server.web.certificates import deleted, details, forms, imports, key_compromise, table
+from acme_manager.server.web.hosts import install_scripts, management
+from acme_manager.server.web.notifications import receivers
+from acme_manager.server.web.overview import dashboard, health, heatmap, silences
+from acme_manager.server.web.rendering import assets, live
+from acme_manager.server.web.reports import compliance, inventory
+from acme_manager.server.web.setup import dns_credentials
+from acme_manager.server.web.setup import issuers as issuer_setup
+
+UI_BLUEPRINTS: tuple[Blueprint, ...] = (
+    assets.routes,
+    live.routes,
+    inventory.routes,
+    heatmap.routes,
+    login.routes,
+    dashboard.routes,
+    health.routes,
+    silences.routes,
+    search.routes,
+    token_list.routes,
+    tokens.routes,
+    teams.routes,
+    offboarding.routes,
+    users.routes,
+    restore_review.routes,
+    approvals.routes,
+    acme_server.routes,
+    issuers.routes,
+    issuer_setup.routes,
+    dns_credentials.routes,
+    private_ca.routes,
+    log.routes,
+    dns.routes,
+    management.routes,
+    install_scripts.routes,
+    table.routes,
+    details.routes,
+    deleted.routes,
+    forms.routes,
+    imports.routes,
+    key_compromise.routes,
+    discovery.routes,
+    endpoints.routes,
+    cluster.routes,
+    bulk_operations.routes,
+    receivers.routes,
+    legacy.routes,
+    compliance.routes,
+    manual.routes,
+)

@@ -1,1 +1,0 @@
-"""Reads and writes installation files: for the server's `init`, `invite` and `join`, and for the agent's `setup`."""

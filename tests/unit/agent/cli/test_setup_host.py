@@ -1,0 +1,479 @@
+"""`acme-manager-client setup`. Checks that fail before the enrollment token is redeemed leave the host unchanged."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import yaml
+from msgspec.structs import replace
+
+from acme_manager.agent.apply import PlannedStepResult
+from acme_manager.agent.cli import setup_host
+from acme_manager.agent.config.removal import remove_config_entry
+from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.planning.model import CertificatePlanInput
+from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.web_servers import caddy, change, haproxy, nginx
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
+from acme_manager.common.installation.host_commands import HostCommandFailed
+from acme_manager.domain.certificates.certificate import Certificate
+from tests.support.program import find_program
+from tests.support.self_signed import write_certificate
+from tests.unit.agent.setup.nginx_site import use_nginx_site
+
+CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
+Setup = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture(name="setup")
+def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Setup:
+    """Runs the command without a terminal on a host with nginx, and returns its exit code and output."""
+    entry = {"issuer": "le", "domain": "a.test"}
+    monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
+    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ())  # whatever this machine has there
+    monkeypatch.setattr(setup_host, "list_running_config_files", lambda _: [])
+
+    def use(_host: object, _code: str, for_good: bool = False, error: str = "") -> HostEnrollment:
+        assert error or not for_good, "the code is used"
+        return HostEnrollment("alice", ["a.test"], entry, "")
+
+    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", use)
+
+    def setup(*flags: str) -> tuple[int, str]:
+        code = setup_host.main(["-server=https://acme.test", f"-root={tmp_path}", *flags])
+        output = capsys.readouterr()
+        return code, output.out + output.err
+
+    return setup
+
+
+def test_host_without_a_web_server_gets_instructions(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(setup_host, "detect_web_servers", dict)
+    code, output = setup("-yes")
+    assert (code, len(output.splitlines())) == (1, 1)
+    assert "this host has none of nginx, Apache, HAProxy, Caddy" in output
+    assert "-web-server=none" in output
+
+
+@pytest.fixture(name="nginx_site")
+def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """nginx's only file, on a host where the set-up succeeds: only the server and nginx's commands are replaced."""
+    site = tmp_path / "site"
+    use_nginx_site(monkeypatch, site)
+    monkeypatch.setattr(change, "run_host_command", lambda _: "")
+    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult())
+
+    async def find_no_error(*_: object) -> str:
+        return ""
+
+    monkeypatch.setattr(setup_host, "find_serving_error", find_no_error)
+    return site
+
+
+def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str, domain: str = "a.test") -> Path:
+    """Have the server offer a certificate, and install its file as the agent would."""
+    key_type = {"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]
+    code = HostEnrollment("alice", [domain], {"issuer": "le", "domain": domain, "name": name}, "token", key_type)
+    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: code)
+    file = AgentInstallation(root).get_certificate_dir() / f"{name}.fullchain.pem"
+    write_certificate(file, algorithm, [domain])
+    file.with_name(f"{Path(name).name}.key").touch()
+    return file
+
+
+@pytest.mark.parametrize(
+    ("imported", "promise"), [(False, "renews automatically"), (True, "must be renewed manually before 2031-05-06")]
+)
+def test_summary_says_who_renews_the_certificate(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, promise: str, *, imported: bool
+) -> None:
+    offer(monkeypatch, tmp_path, "shop", "ECDSA")
+    certificate = Certificate(owner="alice", name="shop", imported=imported, expires="2031-05-06 07:08:09 +0000 UTC")
+    step = CertificatePlanInput(identity="shop", server_certificate=certificate).make_keep_step("up to date")
+    outcome = AgentRunResult(step_results=[PlannedStepResult(step=step)])
+    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
+    monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
+    monkeypatch.setattr(setup_host, "run_host_command", lambda _: "")
+    assert f"is installed and {promise};" in setup("-web-server=none")[1]
+
+
+def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live = tmp_path / "etc/letsencrypt/live"
+    for lineage, name in (("a.test-0001", "a.test"), ("b.test", "b.test")):
+        write_certificate(live / lineage / "cert.pem", "RSA", [name])
+        write_certificate(live / lineage / "fullchain.pem", "RSA", [name])
+    (tmp_path / "run/systemd/system").mkdir(parents=True)
+    (tmp_path / "usr/lib/systemd/system").mkdir(parents=True)
+    (tmp_path / "usr/lib/systemd/system/certbot.timer").touch()
+    block = (
+        "server {{\n listen 443 ssl; # managed by Certbot\n server_name {0};\n"
+        " ssl_certificate {1}/fullchain.pem; # managed by Certbot\n"
+        " ssl_certificate_key {1}/privkey.pem; # managed by Certbot\n}}\n"
+    )
+    other_site = block.format("b.test", live / "b.test")
+    nginx_site.write_text(block.format("a.test", live / "a.test-0001") + other_site)
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+
+    code, output = setup("-yes")
+    assert code == 0, output
+    assert "clients that support only RSA can no longer connect" in output
+    assert "  certbot delete --cert-name a.test-0001\n" in output
+    assert "--cert-name b.test" not in output
+    assert "systemctl disable --now certbot.timer" in output
+    assert nginx_site.read_text().endswith(other_site)
+    assert "Certbot" not in nginx_site.read_text().removesuffix(other_site)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the rule applies only to root")
+def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(change, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("-yes")[0] == 0
+    (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    _, subcommand, *flags = shlex.split(entry["post_cmd_run"])
+    assert subcommand == "setup"
+    commands = []
+    monkeypatch.setattr(change, "run_host_command", commands.append)
+    assert setup_host.main(flags) == 0
+    assert commands == [["nginx", "-t"], ["nginx", "-s", "reload"]]
+    commands.clear()
+    nginx_site.chmod(0o666)
+    assert (setup_host.main(flags), commands) == (1, [])
+    assert f"chmod go-w {nginx_site}" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("web_server", "check"), [("nginx", None), ("caddy", "127.0.0.1:443")])
+def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, web_server: str, check: str | None
+) -> None:
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    monkeypatch.setattr(caddy, "CONFIG", tmp_path / "Caddyfile")
+    caddy.CONFIG.write_text("a.test {\n}\n")
+    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: [web_server])
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("-yes")[0] == 0
+    (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    assert entry.get("check") == check
+
+
+def test_setup_fails_if_the_certificate_is_not_served_although_the_agent_reports_no_problem(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(address: str, *_: object) -> str:
+        return f"{address} refused the connection"
+
+    monkeypatch.setattr(setup_host, "find_serving_error", refuse)
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    code, output = setup("-yes")
+    assert code == 1
+    assert "a.test is not served: 127.0.0.1:443 refused the connection" in output
+
+
+@pytest.fixture(name="without_verification")
+def fixture_without_verification(tmp_path: Path) -> None:
+    """An agent with `verify: false`, whose entries get a `check`."""
+    places = AgentInstallation(tmp_path)
+    common = {"certificate_dir": f"{places.get_certificate_dir()}/", "cmd_enabled": True, "verify": False}
+    places.config.parent.mkdir(parents=True)
+    places.config.write_text(yaml.safe_dump({"common": common}))
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    files = {}
+    for name, algorithm in (("old", "RSA"), ("ecc", "ECDSA"), ("new", "RSA")):
+        files[name] = offer(monkeypatch, tmp_path, name, algorithm)
+        code, output = setup("-yes")
+        assert code == 0, output
+    assert f"{files['old']} is no longer served by nginx" in output
+    assert {name for name, file in files.items() if str(file) in nginx_site.read_text()} == {"ecc", "new"}
+    entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    assert {entry["install"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_plan_names_the_changed_default_site_and_the_wildcard_keeps_its_check(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nginx_site.write_text("".join(f"server {{ listen 80; server_name {label}.a.test; }}\n" for label in ("pay", "www")))
+    wildcard = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    assert "www.a.test on port 443: no certificate file -> the new certificate" in setup("-yes")[1]
+    before = nginx_site.read_text()
+    offer(monkeypatch, tmp_path, "pay", "RSA", "pay.a.test")
+    assert f"names without a site on port 443: {wildcard} -> the new certificate" in setup()[1]
+    assert nginx_site.read_text() == before
+    assert "no longer served" not in setup("-yes")[1]
+    entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    assert ["check" in entry for entry in entries] == [True, True]
+
+
+@pytest.mark.usefixtures("nginx_site")
+def test_undo_removes_the_certificate_list_that_the_setup_created(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "haproxy.cfg"
+    monkeypatch.setattr(haproxy, "CONFIG", config)
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    before = f"frontend web\n  bind :443 ssl crt {offer(monkeypatch, tmp_path, 'all', 'ECDSA', '*.a.test')}\n"
+    config.write_text(before)
+    file = offer(monkeypatch, tmp_path, "pay", "RSA", "pay.a.test")
+    file.rename(file.with_name("pay.combined.pem"))
+    assert setup("-yes", "-web-server=haproxy")[0] == 0
+    [certificate_list] = tmp_path.glob("*.crt-list")
+    assert certificate_list.read_text().endswith(" *.a.test !pay.a.test\n")
+    assert setup("-undo", "-yes")[0] == 0
+    assert (config.read_text(), certificate_list.exists()) == (before, False)
+
+
+def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, config = tmp_path / "site", tmp_path / "etc/acme-manager/client-config.yml"
+    site.write_text("server { listen 80; }\n")
+    use_nginx_site(monkeypatch, site)
+    config.parent.mkdir(parents=True)
+    config.write_text("common: {certificate_dir: /certs/}\n")
+    code, output = setup("-yes")
+    assert (code, config.read_text()) == (1, "common: {certificate_dir: /certs/}\n")
+    assert "set 'cmd_enabled: true'" in output.splitlines()[-1]
+    with pytest.raises(AssertionError, match="the code is used"):  # without a web server, it has no command
+        setup("-yes", "-web-server=none")
+
+
+def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Apache accepts a port that another program has, and ends when it is reloaded; nginx, at its next start."""
+    find_program("ss")
+    site = tmp_path / "site"
+    use_nginx_site(monkeypatch, site)
+    monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ["127.0.0.1"])
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        site.write_text(f"server {{ listen 127.0.0.1:{other.getsockname()[1]} ssl; server_name a.test; }}\n")
+        before = site.read_text()
+        code, output = setup("-yes")
+    assert (code, site.read_text()) == (1, before)
+    assert "another process uses port" in output.splitlines()[-1]
+    with pytest.raises(AssertionError, match="the code is used"):
+        setup("-yes")
+    monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(WebServerDriver, "is_running", False)
+    assert "nginx is not running: start it" in setup("-yes")[1]
+
+
+def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, applied = tmp_path / "site", list[object]()
+    site.write_text("old")
+    facts = HostSetupMetadata(
+        name="a.test", web_server="nginx", own=[], edited=[str(site)], uses=["new"], was_enabled=False
+    )
+    with record_changes_for_undo(AgentInstallation(tmp_path).undo_records, facts):
+        site.write_text("new")
+    site.write_text("changed, new")
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    monkeypatch.setattr(WebServerDriver, "is_running", True)
+    monkeypatch.setattr(WebServerDriver, "apply_config_change", lambda _, change: applied.append(change.edits))
+    assert "Revert them manually" in setup("-undo", "-yes")[1]
+    site.write_text("old")
+    assert (setup("-undo", "-yes")[0], applied) == (0, [[]])
+
+
+def test_missing_write_permission_does_not_consume_the_enrollment_token(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("acme_manager.agent.setup.agent_files.os.access", lambda *_: False)
+    code, output = setup("-yes")
+    assert code == 1
+    assert output.endswith("can't be written to: run this as root, or mount it writable\n")
+
+
+def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = tmp_path / "site"
+    site.write_text("server { listen 80; }\n")
+    use_nginx_site(monkeypatch, site)
+    monkeypatch.setattr(
+        setup_host.HostEnroller,
+        "submit_enrollment_token",
+        lambda *_: HostEnrollment("a", ["a.test"], {"issuer": "le", "domain": "a.test"}, "t"),
+    )
+    monkeypatch.setattr(
+        setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult(problems=["no server answered"])
+    )
+    code, output = setup("-yes")
+    assert (code, site.read_text()) == (1, "server { listen 80; }\n")
+    assert output.splitlines()[-1] == "no server answered"
+
+
+def test_certificate_name_cannot_inject_web_server_directives(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = {"issuer": "le", "domain": "a.test", "name": "a; } include /tmp/x"}
+    monkeypatch.setattr(
+        setup_host.HostEnroller, "submit_enrollment_token", lambda *_: HostEnrollment("a", ["a.test"], entry, "")
+    )
+    code, output = setup("-yes")
+    assert code == 1
+    assert "Request a certificate with a simpler name" in output
+
+
+def test_configuration_that_no_running_instance_reads_is_not_edited(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = "server { listen 80; server_name a.test; }"
+    nginx_site.write_text(before)
+    instances = [[tmp_path / "other.conf"]]
+    monkeypatch.setattr(setup_host, "list_running_config_files", lambda _: instances)
+    code, output = setup("-yes")
+    assert (code, nginx_site.read_text()) == (1, before)
+    assert f"nginx runs with {tmp_path}/other.conf" in output
+    (tmp_path / "link.conf").symlink_to("nginx.conf")
+    instances.append([tmp_path / "link.conf"])
+    assert setup("-dry-run")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "uid", "renamed_to", "expected"),
+    [
+        pytest.param("www", "1", "", ["www"], id="another format"),
+        pytest.param("star", "1", "", ["www"], id="renamed"),
+        pytest.param("www", "2", "", ["www"], id="replacement"),
+        pytest.param("www", "2", "www-old", ["www", "alice/www"], id="successor"),
+    ],
+)
+def test_each_certificate_has_one_entry(
+    setup: Setup,
+    nginx_site: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    name: str,
+    uid: str,
+    renamed_to: str,
+    expected: list[str],
+) -> None:
+    places = AgentInstallation(nginx_site.parent)
+    old_file = offer(monkeypatch, places.path, "www", "RSA").with_name("www.crt")
+    assert setup("-web-server=none")[0] == 0
+    write_certificate(old_file, "ECDSA" if renamed_to else "RSA", ["a.test"])
+    nginx_site.write_text(
+        f"server {{ listen 443 ssl; server_name a.test; ssl_certificate {old_file}; ssl_certificate_key key; }}\n"
+    )
+    request = {"issuer": "le", "domain": "a.test"}
+    state = AgentState(certificates={"www": CertificateStateEntry(**request, name="www", uid="1")})
+    old_file.with_name(STATE_FILE_NAME).write_text(serialize_state_file(state))
+    new_file = offer(monkeypatch, places.path, expected[-1], "ECDSA")
+    enrollment = HostEnrollment("alice", ["a.test"], {**request, "name": name}, "", "ec256", uid)
+    if renamed_to:
+        renamed = Certificate(**request, owner="alice", name=renamed_to, uid="1")
+        enrollment = replace(enrollment, readable_certificates=[renamed])
+    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+
+    code, output = setup("-yes")
+    assert code == 0, output
+    assert [entry["install"] for entry in yaml.safe_load(places.config.read_text())["certificate"]] == expected
+    assert str(new_file) in nginx_site.read_text()
+    assert str(old_file) not in nginx_site.read_text()
+    assert ("no longer served" in output) == bool(renamed_to)
+
+
+def test_setup_fails_if_the_agent_installs_another_certificate(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offer(monkeypatch, tmp_path, "www", "ECDSA")
+    subject = CertificatePlanInput(identity="www", server_certificate=Certificate(owner="alice", name="old"))
+    outcome = AgentRunResult(step_results=[PlannedStepResult(step=subject.make_keep_step("up to date"))])
+    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
+    code, output = setup("-web-server=none")
+    assert code == 1
+    assert "installs alice/old instead of alice/www" in output
+
+
+def test_replace_moves_a_site_to_the_wildcard_and_can_be_undone(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    nginx_site.write_text("server { listen 80; server_name www.a.test; }\n")
+    own = offer(monkeypatch, tmp_path, "www", "RSA", "www.a.test")
+    assert setup("-yes")[0] == 0
+    before = nginx_site.read_text()
+    offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    assert "sudo sh -s -- -replace" in setup("-yes")[1]
+    assert nginx_site.read_text() == before
+    assert f"{own} is no longer served" in setup("-yes", "-replace")[1]
+    assert nginx_site.read_text().split() == before.replace("/www.", "/all.").split()
+    assert setup("-undo", "-yes")[0] == 0
+    assert nginx_site.read_text() == before
+
+
+@pytest.mark.usefixtures("nginx_site")
+def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_name(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
+    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: ["haproxy"])
+    own = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("own.pem")
+    write_certificate(own, "ECDSA", ["www.a.test", "b.test"])
+    haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt {own}\n")
+    code, output = setup("-yes", "-replace")
+    assert code == 1
+    assert f"would still serve {own}" in output
+
+
+@pytest.mark.parametrize("own_edit", ["", "# edited between two setups\n"])
+def test_host_can_be_retired_after_certificates_were_merged(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_edit: str
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    places = AgentInstallation(tmp_path)
+    original = "".join(f"server {{\n listen 80;\n server_name {name}.a.test;\n}}\n" for name in ("blog", "wiki"))
+    nginx_site.write_text(original)
+    for name in ("blog", "wiki"):
+        offer(monkeypatch, tmp_path, name, "ECDSA", f"{name}.a.test")
+        assert setup("-yes")[0] == 0
+    for file in (nginx_site, places.config):
+        file.write_text(own_edit + file.read_text())
+    wiki = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("wiki.fullchain.pem")
+    assert setup("-yes", "-replace")[0] == 0
+    assert "needs these changes" not in setup("-dry-run")[1]
+    remove_config_entry(places.config, {}, "wiki", dry_run=False)
+    wiki.unlink()
+    merged = nginx_site.read_text()
+
+    code, output = setup("-undo", "-yes")
+    assert code == 1
+    assert f"the deleted file {wiki}" in output
+    assert "setup -undo -all" in output
+    assert setup("-undo", "-all", "-dry-run")[0] == 0
+    with pytest.raises(SystemExit, match="2"):
+        setup("-all")
+    with monkeypatch.context() as patch:
+        patch.setattr(change, "run_host_command", Mock(side_effect=HostCommandFailed("`nginx -t` failed")))
+        assert "are unchanged" in setup("-undo", "-all", "-yes")[1]
+    assert nginx_site.read_text() == merged
+
+    assert setup("-undo", "-all", "-yes")[0] == 0
+    assert nginx_site.read_text() == own_edit + original
+    assert places.config.exists() == places.token.exists() == bool(own_edit)
+    assert not places.undo_records.exists()

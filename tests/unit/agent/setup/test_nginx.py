@@ -1,0 +1,123 @@
+"""Configuration changes that make nginx serve a certificate, validated by nginx itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.setup.web_servers.change import WebServerRefused
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.routing import format_outcome_notes
+from acme_manager.agent.web_config.model import WebConfigUnreadable
+from tests.unit.agent.setup.nginx_site import use_nginx_site
+
+PATHS = ["/certs/new.pem", "/certs/new.key"]
+DEBIAN = """\
+# Default server
+server {
+\tlisten 80 default_server;
+\tlisten [::]:80 default_server;
+\t# listen 443 ssl default_server;
+\troot /var/www/html;
+\tserver_name _;
+\tlocation / {
+\t\ttry_files $uri $uri/ =404;
+\t}
+}
+"""
+
+
+@pytest.fixture(name="change")
+def fixture_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Returns the changed text of nginx's only file, and where it serves TLS."""
+
+    def change(text: str, *names: str) -> tuple[str, str]:
+        site = tmp_path / "site"
+        site.write_text(text)
+        use_nginx_site(monkeypatch, site)
+        planned = nginx.WEB_SERVER.plan_change(NewCertificate(names=names, paths=PATHS))
+        return "".join(edit.after for edit in planned.edits), planned.check
+
+    return change
+
+
+def test_the_default_site_gets_tls_where_it_listens_and_stays_otherwise_as_it_is(change) -> None:
+    after, check = change(DEBIAN, "www.example.com")
+    added = (
+        "\tlisten 443 ssl;\n\tlisten [::]:443 ssl;\n"
+        "\tssl_certificate /certs/new.pem;\n\tssl_certificate_key /certs/new.key;\n"
+    )
+    assert after == DEBIAN.replace("server {\n", f"server {{\n{added}", 1)
+    assert check == "127.0.0.1:443"
+
+
+def test_a_block_with_tls_gets_the_new_files_and_its_redirect_none(change) -> None:
+    text = """\
+upstream a { server 10.0.0.1; }
+  server { listen 80 default_server; server_name _; }
+  server { listen 80; server_name "example.com" www.example.com; return 301 https://$host$request_uri; }
+  server { server_name www.example.com; listen 127.0.0.5:8443 ssl; # managed by Certbot; {
+    ssl_certificate /etc/letsencrypt/live/a/fullchain.pem; ssl_certificate_key "/etc/letsencrypt/live/a/privkey.pem";
+    ssl_certificate /rsa.pem; ssl_certificate_key /rsa.key; if ($a ~ "^}{") { return 403; } }
+"""
+    after, check = change(text, "example.com", "www.example.com")
+    assert "letsencrypt" not in after
+    assert "rsa" not in after
+    assert after.count("ssl_certificate /certs/new.pem; ssl_certificate_key /certs/new.key;") == 1
+    assert after.splitlines()[:4] == text.splitlines()[:4]
+    assert check == "127.0.0.5:8443"
+
+
+def test_changes_are_idempotent_and_nothing_is_guessed(change) -> None:
+    after, _ = change(DEBIAN, "www.example.com")
+    assert change(after, "www.example.com")[0] == ""
+    two = "server { listen 80; server_name a.test; } server { listen 80; server_name b.test; }"
+    with pytest.raises(WebServerRefused, match=r"no site for example.com"):
+        change(two, "example.com")
+    assert "ssl" in change(two, "b.test")[0].partition("b.test")[0].rpartition("server {")[2]
+
+
+def test_site_behind_a_load_balancer_keeps_its_listener_and_is_not_checked_locally(change) -> None:
+    after, check = change("server { listen 80 proxy_protocol; server_name a.test; }", "a.test")
+    assert "listen 443 proxy_protocol ssl;" in after
+    assert check == ""
+
+
+def test_the_right_site_is_found_behind_lua_and_a_file_that_is_not_understood_is_refused(change) -> None:
+    lua = "content_by_lua_block { -- it's }\n local a = [[ } ]] if a then ngx.say('}') end }"
+    text = f"server {{ listen 80 default_server; location / {{ {lua} }} }}\nserver {{ listen 80; server_name A.Test; }}"
+    after, _ = change(text, "a.test")
+    assert "ssl" not in after.splitlines()[0] + after.splitlines()[1]
+    assert "ssl" in after
+    with pytest.raises(WebConfigUnreadable, match="can't be parsed at"):
+        change("server { listen 80 default_server; perl 'sub { '; }\nserver { server_name a.test; ", "a.test")
+
+
+def test_second_certificate_does_not_displace_the_first(change, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, _ = change(DEBIAN, "www.example.com")
+    monkeypatch.setattr("tests.unit.agent.setup.test_nginx.PATHS", ["/certs/shop.pem", "/certs/shop.key"])
+    both, check = change(first, "shop.example.com")
+    assert both.startswith(first.rstrip())
+    twin = both.removeprefix(first.rstrip())
+    assert "\tlisten 443 ssl;\n\tlisten [::]:443 ssl;\n" in twin
+    assert "\tserver_name shop.example.com;\n" in twin
+    assert twin.count("try_files") == 1
+    assert "default_server;" not in twin.replace("# listen 443 ssl default_server;", "")
+    assert "new.pem" not in twin
+    assert check == "127.0.0.1:443"
+    assert change(both, "shop.example.com")[0] == ""
+    shared = "server { listen 443 ssl; server_name a.test b.test; ssl_certificate a; ssl_certificate_key b; }"
+    with pytest.raises(WebServerRefused, match=r"together with b\.test, which this certificate lacks"):
+        change(shared * 2, "a.test")  # for IPv4 and IPv6
+
+
+def test_plan_lists_a_prefix_site_that_keeps_its_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = tmp_path / "site"
+    tls = "listen 443 ssl; ssl_certificate /old.pem; ssl_certificate_key /old.key;"
+    site.write_text("".join(f"server {{ server_name {name}; {tls} }}\n" for name in ("www.a.test", "mail.*")))
+    use_nginx_site(monkeypatch, site)
+    new = NewCertificate(names=["*.a.test"], paths=PATHS)
+    notes = format_outcome_notes(nginx.WEB_SERVER.plan_change(new).outcomes, new.read_certificate(new.file))
+    assert notes[-1].endswith("covers them:\n  mail.a.test on port 443: /old.pem")

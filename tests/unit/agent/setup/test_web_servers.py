@@ -1,0 +1,204 @@
+"""Configuration changes that make web servers serve a certificate, validated by the web servers themselves."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from acme_manager.agent.setup.web_servers import apache, caddy, change, haproxy, nginx
+from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.common.installation.host_commands import find_executable
+from acme_manager.domain.cluster.server_identity import ServerIdentity
+from tests.support.program import NotInstalled
+from tests.unit.server.services.harness import FixedClock
+
+MODULES = "/usr/lib/apache2/modules/mod_{}.so"
+
+
+def pem(folder: Path, name: str) -> tuple[Path, Path]:
+    """A certificate and its key, which is in both files."""
+    identity = ServerIdentity(name.encode())
+    chain, key = folder / f"{name}.pem", folder / f"{name}.key"
+    chain.write_text(identity.build_certificate_chain([name], FixedClock().now()) + identity.key)
+    key.write_text(identity.key)
+    return chain, key
+
+
+def plan(module, names: list[str], paths: list[str]) -> WebServerConfigChange:
+    return module.WEB_SERVER.plan_change(NewCertificate(names=names, paths=paths))
+
+
+def applied(change: WebServerConfigChange) -> str:
+    for edit in change.edits:
+        edit.path.write_text(edit.after)
+    return "".join(edit.diff for edit in change.edits)
+
+
+def accepts(*command: str) -> None:
+    program = find_executable(command[0])
+    if program is None:
+        raise NotInstalled(command[0])
+    done = subprocess.run([program, *command[1:]], capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "haproxy.cfg"
+    monkeypatch.setattr(haproxy, "CONFIG", config)
+    config.write_text(
+        "defaults\n  mode http\n  timeout connect 5s\n  timeout client 5s\n  timeout server 5s\n"
+        "frontend web\n  bind *:80\n  default_backend a\nbackend a\n  server a 127.0.0.1:1\n"
+    )
+    (old, _), (new, _) = pem(tmp_path, "www.example.com"), pem(tmp_path, "other.example.com")
+    first = plan(haproxy, ["www.example.com"], [str(old)])
+    assert first.check == "127.0.0.1:443"
+    assert f"+  bind *:443 ssl crt {old}" in applied(first)
+    accepts("haproxy", "-c", "-f", str(config))
+    assert not plan(haproxy, ["www.example.com"], [str(old)]).edits
+    assert f"+  bind *:443 ssl crt {old} crt {new}" in applied(plan(haproxy, ["other.example.com"], [str(new)]))
+    assert f"+  bind *:443 ssl crt {new}.2 crt {new}" in applied(plan(haproxy, ["www.example.com"], [f"{new}.2"]))
+    (tmp_path / "both").mkdir()
+    for certificate in (old, new):
+        certificate.rename(tmp_path / "both" / certificate.name)
+    config.write_text(f"frontend web\n  bind *:443 ssl crt {tmp_path}/both\n")
+    # The first site with a name is shown, and the other site keeps its own.
+    assert f"+  bind *:443 ssl crt {new}.2 crt {tmp_path}/both" in applied(
+        plan(haproxy, ["www.example.com"], [f"{new}.2"])
+    )
+    listed = tmp_path / "crt-list.txt"
+    listed.write_text(f"# ours\n{tmp_path}/both/{old.name} [alpn h2] www.example.com\n")
+    config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
+    assert not plan(haproxy, ["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
+    assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
+    config.write_text("backend a\n  server a 127.0.0.1:1\n")
+    with pytest.raises(WebServerRefused, match="no `bind`"):
+        plan(haproxy, ["www.example.com"], [str(old)])
+
+
+def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "Caddyfile"
+    monkeypatch.setattr(caddy, "CONFIG", config)
+    plain = (
+        "# as installed\n\n:80 {\n\troot * /usr/share/caddy\n\n\thandle /a/* {\n\t\trespond a\n\t}\n\tfile_server\n}\n"
+    )
+    config.write_text(plain)
+    files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
+    applied(plan(caddy, ["www.example.com"], files))
+    text = config.read_text()
+    assert text.startswith(plain)
+    assert text.count("file_server") == 2
+    accepts("caddy", "validate", "--adapter", "caddyfile", "--config", str(config))
+    assert not plan(caddy, ["www.example.com"], files).edits
+    assert "-\ttls" in applied(plan(caddy, ["www.example.com"], others))
+    accepts("caddy", "validate", "--adapter", "caddyfile", "--config", str(config))
+    config.write_text("www.example.com {\n\tfile_server\n}\nshop.example.com {\n\tfile_server\n}\n")
+    assert applied(plan(caddy, ["*.example.com"], files)).count("+\ttls") == 2
+    config.write_text("www.example.com, example.com {\n\tfile_server\n}\n")
+    with pytest.raises(WebServerRefused, match=r"together with example\.com, which this certificate lacks"):
+        plan(caddy, ["*.example.com"], files)
+
+
+@pytest.mark.parametrize("control_program", ["apachectl", "httpd"])
+def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, control_program: str
+) -> None:
+    site, config = tmp_path / "site.conf", tmp_path / "apache2.conf"
+    site.write_text("# site\n<VirtualHost *:80>\n\tServerName www.example.com\n\tDocumentRoot /tmp\n</VirtualHost>\n")
+    modules = "".join(
+        f"LoadModule {name}_module {MODULES.format(name)}\n"
+        for name in ("mpm_event", "authz_core", "socache_shmcb", "ssl")
+    )
+    config.write_text(f"{modules}ServerName a\nPidFile {tmp_path}/pid\nErrorLog /dev/null\nListen 80\nInclude {site}\n")
+    program = find_executable("apache2")
+    if program is None:
+        raise NotInstalled("apache2")
+
+    def run(command: list[str]) -> str:
+        assert command[0] == control_program  # Red Hat's `apachectl` takes no arguments
+        done = subprocess.run(
+            [str(program), "-f", str(config), *command[1:]], capture_output=True, text=True, timeout=60, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    monkeypatch.setattr(apache, "run_host_command", run)
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path if control_program == "httpd" else tmp_path / "absent")
+    monkeypatch.setattr(apache, "_DEBIAN_SERVER_ROOT", tmp_path)
+    before = site.read_text()
+    files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
+    first = plan(apache, ["www.example.com"], files)
+    assert (first.check, first.module) == ("127.0.0.1:443", "")
+    applied(first)
+    assert site.read_text().startswith(before)
+    assert f"<VirtualHost *:443>\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
+    run([control_program, "-t"])
+    assert not plan(apache, ["www.example.com"], files).edits
+    applied(plan(apache, ["www.example.com"], others))
+    run([control_program, "-t"])
+    assert files[0] not in site.read_text()
+    site.write_text(site.read_text().replace("*:443>", "[::1]:8443 *:8443>"))  # behind another program
+    assert plan(apache, ["www.example.com"], files).check == "127.0.0.1:8443"
+    applied(plan(apache, ["*.a.test"], files))
+    run([control_program, "-t"])
+    assert "\tServerName wildcard.a.test\n\tServerAlias *.a.test\n" in site.read_text()
+    assert not plan(apache, ["*.a.test"], files).edits
+    site.write_text(
+        site.read_text()
+        + "".join(
+            f"<VirtualHost 127.0.0.{number}:443>\n\tServerName shop.a.test\n\tSSLEngine on\n</VirtualHost>\n"
+            for number in (1, 2)
+        )
+    )
+    assert applied(plan(apache, ["*.a.test"], files)).count(f"+\tSSLCertificateFile {files[0]}") == 2
+    with pytest.raises(WebServerRefused, match=r"together with \*\.a\.test, which this certificate lacks"):
+        plan(apache, ["wildcard.a.test"], others)
+    site.write_text("<VirtualHost *:80>\n\tServerName a.test\n\tRewriteRule ^ https://a.test\n</VirtualHost>\n")
+    config.write_text(config.read_text() + f"LoadModule rewrite_module {MODULES.format('rewrite')}\n")
+    with pytest.raises(WebServerRefused, match="more than redirect"):
+        plan(apache, ["a.test"], files)
+
+
+@pytest.mark.parametrize("service", ["apache2", "httpd"])
+def test_a_service_is_reloaded_by_the_name_that_the_system_has_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, service: str
+) -> None:
+    monkeypatch.setattr(change, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(change, "_SYSTEMD_UNIT_DIR", tmp_path)
+    (tmp_path / f"{service}.service").touch()
+    assert apache.WEB_SERVER.build_reload_command() == ["systemctl", "reload", service]
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path)
+    (tmp_path / "httpd.conf").touch()
+    ran = list[str]()
+    monkeypatch.setattr(change, "run_host_command", lambda command: ran.append(" ".join(command)))
+    # Also to undo a set-up after which it does not start.
+    apache.WEB_SERVER.apply_config_change(WebServerConfigChange(edits=[], check=""))
+    assert ran[-1] == f"systemctl try-reload-or-restart {service}"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="nginx tries the ports 80 and 443")
+def test_nginx_accepts_sites_beside_one_with_options_of_its_own_for_the_port(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (files, others, third) = (list(map(str, pem(tmp_path, name))) for name in ("www.a.test", "shop.a.test", "b.test"))
+    site, config = tmp_path / "site.conf", tmp_path / "nginx.conf"
+    site.write_text(
+        "server { listen 80 default_server; listen 127.0.0.1:80; root /tmp; location / { return 204; } }\n"
+        f"server {{ listen 443 ssl backlog=64; server_name b.test; ssl_certificate {third[0]};\n"
+        f"ssl_certificate_key {third[1]}; }}\n"
+    )
+    config.write_text(f"pid {tmp_path}/pid;\nerror_log /dev/null;\nevents {{}}\nhttp {{\ninclude {site};\n}}\n")
+    program = ("nginx", "-p", str(tmp_path), "-c", str(config), "-e", "/dev/null")
+    monkeypatch.setattr(nginx, "_locate_configuration", lambda: (tmp_path, config))
+    accepts(*program, "-t")
+    for names, paths in ((["www.a.test"], files), (["shop.a.test"], others)):
+        applied(plan(nginx, names, paths))
+        accepts(*program, "-t")
+    assert site.read_text().count("ssl_certificate ") == 3

@@ -1,0 +1,98 @@
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+
+from acme_manager.common.config.embedded import StorageSecret
+from acme_manager.common.config.model import (
+    AcmeServerConfig,
+    CommonConfig,
+    Config,
+    EmbeddedConfig,
+    IssuerConfig,
+    Plugin,
+    VaultConfig,
+)
+from acme_manager.server.workers.config_watcher import RESTART_REQUIRED_KEYS, diff_configs
+
+CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", eab=True, kid="k", hmac="first secret")
+VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
+CONFIG = Config(common=CommonConfig(), issuers={"le": CA}, vault=VAULT, environ={"PROXY": "p", "GONE": "g"})
+
+
+def describe_changes(**sections: Any) -> list[str]:
+    return [str(change) for change in diff_configs(CONFIG, attrs.evolve(CONFIG, **sections))]
+
+
+def test_equal_configs_have_no_changes() -> None:
+    assert describe_changes(common=CommonConfig(), issuers={"le": attrs.evolve(CA)}) == []
+
+
+def test_changes_show_non_secret_values() -> None:
+    common = CommonConfig(
+        cert_timeout=300,
+        rootpath_account=Path("/var/lib/am"),
+        http_client_debug=True,
+        http_client_retry_status_code=(418, 425),
+        cert_days_renewal="30",
+    )
+    assert describe_changes(common=common) == [
+        "common.cert_days_renewal: 20-30 -> 30",
+        "common.cert_timeout: 240 -> 300",
+        "common.http_client_debug: false -> true",
+        "common.http_client_retry_status_code: none -> 418, 425",
+        "common.rootpath_account: none -> /var/lib/am",
+    ]
+
+
+def test_changed_secrets_are_named_without_values() -> None:
+    changes = describe_changes(
+        common=CommonConfig(api_key_hash="hash", ring_keys=("key",)),
+        issuers={"le": attrs.evolve(CA, hmac="second secret", kid="l")},
+        vault=attrs.evolve(VAULT, role_id="other", secret_id="new"),
+        environ={"PROXY": "other", "NEW": "n"},
+    )
+    assert changes == [
+        "GONE: removed",
+        "NEW: added",
+        "PROXY: changed",
+        "common.api_key_hash: changed",
+        "common.ring_keys: changed",
+        "issuer.le.hmac: changed",
+        "issuer.le.kid: k -> l",
+        "storage.vault.role_id: changed",
+        "storage.vault.secret_id: changed",
+    ]
+
+
+def test_added_and_removed_sections_are_listed_by_name() -> None:
+    plugin = Plugin(name="dns", path=Path("/bin/dns"), env={"TOKEN": "secret"})
+    assert describe_changes(issuers={"other": CA}, common=CommonConfig(plugins=(plugin,))) == [
+        "common.plugins.dns: added",
+        "issuer.le: removed",
+        "issuer.other: added",
+    ]
+    before = attrs.evolve(CONFIG, common=CommonConfig(plugins=(plugin,)))
+    changed = attrs.evolve(plugin, timeout=60.0, env={"TOKEN": "other"})
+    after = attrs.evolve(CONFIG, common=CommonConfig(plugins=(changed,)))
+    assert [str(change) for change in diff_configs(before, after)] == [
+        "common.plugins.dns.env: changed",
+        "common.plugins.dns.timeout: 30 -> 60",
+    ]
+
+
+def test_another_secret_of_embedded_storage_needs_a_restart() -> None:
+    first, second = (EmbeddedConfig(secret=StorageSecret(bytes([number]) * 32)) for number in (1, 2))
+    [change] = diff_configs(attrs.evolve(CONFIG, embedded=first), attrs.evolve(CONFIG, embedded=second))
+    assert change.needs_restart
+    assert str(change).endswith(": changed")
+
+
+@pytest.mark.parametrize("path", sorted(RESTART_REQUIRED_KEYS))
+def test_every_key_that_needs_a_restart_exists(path: str) -> None:
+    section, _, key = path.rpartition(".")
+    sections = {"common": CommonConfig, "storage.vault": VaultConfig, "acme_server": AcmeServerConfig}
+    assert key in attrs.fields_dict(sections[section])

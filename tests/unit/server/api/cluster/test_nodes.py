@@ -1,0 +1,33 @@
+"""Tests which node addresses are advertised, and to which clients."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from acme_manager.common.config.ui import UiConfig
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.hosts.event_streams import set_members
+
+LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
+
+
+@pytest.mark.parametrize(
+    ("scheme", "headers", "outside", "expected_nodes"),
+    [
+        ("https", {}, "", "https://10.0.0.1:8989,https://10.0.0.2:8989"),
+        ("http", {}, "", ""),
+        ("https", {"X-Forwarded-For": "10.0.0.9"}, "", ""),
+        ("https", {}, "https://acme.example.com", ""),
+    ],
+)
+async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
+    scheme: str, headers: dict[str, str], outside: str, expected_nodes: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_api() as api:
+        set_members(api, monkeypatch, 1, 2, 3)
+        api.harness.cluster.remove("member/n3/tls")  # the node joined without the gossip key, or has no TLS
+        settings = api.services.settings
+        settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
+        response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)
+        assert (response.status_code, response.headers[NODES]) == (200, expected_nodes)

@@ -1,0 +1,78 @@
+"""Tests the HTTP-01 reachability check, on a loopback address whose port 80 is free."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+
+from acme_manager.common.errors import ChallengeNotFound
+from acme_manager.server.http01.reachability import check_http01_reachability
+
+NAME = "www.example.test"
+ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
+OWN_RESPONSE = str(ChallengeNotFound("is-this-acme-manager"))
+
+
+@asynccontextmanager
+async def web_server(status: str, body: str = "", *headers: str) -> AsyncIterator[list[str]]:
+    """Serve the same response to every request, and yield the list of requests."""
+    requests = list[str]()
+
+    async def respond(stream: trio.SocketStream) -> None:
+        requests.append((await stream.receive_some(4096)).decode())
+        head = "\r\n".join([f"HTTP/1.1 {status}", f"Content-Length: {len(body)}", *headers])
+        await stream.send_all(f"{head}\r\n\r\n{body}".encode())
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(trio.serve_tcp, respond, 80, host=ADDRESS))
+        yield requests
+        nursery.cancel_scope.cancel()
+
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("status", "body", "headers", "ok", "expected_text"),
+    [
+        ("404 Not Found", f'{{"detail": "{OWN_RESPONSE}"}}', (), True, "reaches this server"),
+        ("404 Not Found", "<h1>nginx</h1>", (), False, "reaches a different server, which answers with status 404"),
+        ("200 OK", "Welcome!", (), False, "which answers with status 200"),
+        ("301 Moved", "", ("Location: /.well-known/acme-challenge/",), False, "too many times"),
+        (
+            "301 Moved",
+            "",
+            ("Location: https://www.elsewhere.test/a?b",),
+            None,
+            "redirects the challenge request to https://www.elsewhere.test",
+        ),
+        ("301 Moved", "", (f"Location: https://{NAME}/",), None, "Connection refused"),
+        ("nonsense", "", (), None, "is not HTTP/1.1"),
+    ],
+)
+async def test_result_describes_the_responding_server(
+    status: str, body: str, headers: tuple[str], ok: bool | None, expected_text: str
+) -> None:
+    async with web_server(status, body, *headers) as requests:
+        reachable, detail = await check_http01_reachability(NAME, [ADDRESS])
+    assert (reachable, expected_text in detail, ADDRESS in detail) == (ok, True, True), detail
+    assert requests[0].startswith(f"GET /.well-known/acme-challenge/is-this-acme-manager HTTP/1.1\r\nHost: {NAME}\r\n")
+
+
+@needs_root
+async def test_one_wrong_server_fails_the_check_and_no_response_is_inconclusive() -> None:
+    async with web_server("404 Not Found", "nginx"):
+        assert (await check_http01_reachability(NAME, [f"{ADDRESS.rpartition('.')[0]}.250", ADDRESS]))[0] is False
+    assert (await check_http01_reachability(NAME, [ADDRESS]))[0] is None
+
+
+async def test_link_local_address_is_not_probed(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Any probe would fail before connecting.
+    monkeypatch.setattr("acme_manager.server.http01.reachability.HttpConnectionPool", None)
+    assert await check_http01_reachability(NAME, ["fe80::1"]) == (None, "a CA can't connect to the address fe80::1")

@@ -1,0 +1,123 @@
+"""Tests the warnings about requests that arrive without TLS."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.common.config.model import Flags, TlsConfig
+from acme_manager.server.http_server.endpoint import TLS_EXTENSION
+from acme_manager.server.http_server.tls.certificate_order import TlsStatusMonitor
+from acme_manager.server.http_server.tls.contexts import ServerTlsManager
+from tests.fakes.single_node import SingleNode
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.http_server.tls.server_certificates import issue_server_certificate
+from tests.unit.server.services.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
+from tests.unit.server.services.harness import Harness, open_harness
+
+ON = TlsConfig(secret=bytes(32))
+
+
+class Ring(SingleNode):
+    """A cluster of this node and other nodes with the given URLs."""
+
+    def __init__(self, *urls: str) -> None:
+        super().__init__("n0")
+        self.urls = urls
+
+    def describe_members(self) -> Sequence[Mapping[str, Any]]:
+        return [{"name": f"n{number}", "state": "ACTIVE", "url": url} for number, url in enumerate(self.urls)]
+
+
+def watch(harness: Harness, tls: TlsConfig, ring: SingleNode | None = None, **flags: Any) -> TlsStatusMonitor:
+    settings = harness.services.settings
+    settings.apply_config(attrs.evolve(settings.config, tls=tls))
+    parsed_flags = Flags(**flags)
+    return TlsStatusMonitor(
+        tls=ServerTlsManager(parsed_flags, tls),
+        flags=parsed_flags,
+        settings=settings,
+        cluster=ring or Ring(),
+        plain_http=harness.services.activity.plain_http,
+    )
+
+
+async def get_alert_titles(harness: Harness) -> list[str]:
+    return [alert.title for alert in await compute_viewed_alerts(harness.services)]
+
+
+@pytest.mark.parametrize(
+    ("tls", "address", "exposed"),
+    [
+        (TlsConfig(), ":8989", True),
+        (TlsConfig(), "10.0.0.1:8989", True),
+        (TlsConfig(), "127.0.0.1:8989", False),
+        (TlsConfig(allow_plain_http=True), ":8989", False),
+        (ON, ":8989", False),
+        (attrs.evolve(ON, allow_plain_http=True), ":8989", False),
+    ],
+)
+async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str, *, exposed: bool) -> None:
+    async with open_harness() as harness:
+        watched = watch(harness, tls, listen_address=address)
+        with capture_logs() as logs:
+            for _ in range(2):
+                assert await watched.check_tls_status() == {}
+        assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
+        assert harness.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
+        assert ("The API does not use TLS" in await get_alert_titles(harness)) is exposed
+
+
+async def test_only_node_without_tls_reports_it_immediately() -> None:
+    async with open_harness() as harness:
+        plain, secure = "http://10.0.0.1:8989", "https://10.0.0.1:8989"
+        for urls, alone in (((plain, secure), True), ((plain, plain), False), ((secure, secure), False)):
+            status = await watch(harness, TlsConfig(), Ring(*urls)).check_tls_status()
+            assert ("tls" in status) is alone
+        assert await watch(harness, ON, Ring(plain, secure)).check_tls_status() == {}
+
+
+async def test_plain_http_callers_are_listed_during_transition() -> None:
+    async with open_api() as api:
+        await watch(api.harness, attrs.evolve(ON, allow_plain_http=True)).check_tls_status()
+        headers = {**api.token(username="alice"), "User-Agent": "acme-manager-client/0.1"}
+        await api.client.get("/api/v1/certificate/metadata", headers=headers)
+        await api.client.get("/.well-known/acme-challenge/x")
+        await api.client.get("/ready", headers={"X-Forwarded-Proto": "https"})
+        assert [
+            (caller.owner, caller.program) for caller in api.harness.services.activity.plain_http.recent_callers()
+        ] == [("alice", "acme-manager-client/0.1")]
+        assert "The server still accepts requests without TLS" in await get_alert_titles(api.harness)
+        with (
+            api.harness.services.catalogue.certificates.watch_state(),
+            api.harness.services.activity.reports.subscribed(),
+        ):
+            needs = api.harness.services.alerts.collector
+            assert await compute_notified_alerts(needs, None) == {}, "people are at it"
+
+
+async def test_login_page_explains_browser_certificate_warning() -> None:
+    async with open_api() as api:
+
+        async def page(scheme: str, host: str = "10.0.0.1:8989") -> str:
+            response = await api.client.get("/ui/login", scheme=scheme, headers={"Host": host})
+            return await response.get_data(as_text=True)
+
+        warned, readable = "uses a self-signed certificate", "others on the network can read"
+        await watch(api.harness, TlsConfig()).check_tls_status()
+        assert readable in await page("http")
+        watched = watch(api.harness, attrs.evolve(ON, names=("acme.example.com",)))
+        api.app.extensions[TLS_EXTENSION] = watched.tls
+        await watched.check_tls_status()
+        assert warned in await page("https")
+        assert warned in await page("https", "acme.example.com:8989")
+        watched.tls.install_ordered_certificate(issue_server_certificate(ON.secret, "acme.example.com"))
+        assert warned in await page("https")
+        html = await page("https", "acme.example.com:8989")
+        assert warned not in html
+        assert readable not in html

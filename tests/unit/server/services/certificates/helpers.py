@@ -1,0 +1,25 @@
+"""Requests that the tests of the certificate services share."""
+
+from __future__ import annotations
+
+import base64
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.common.util.paging import PageRequest
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.text.search import parse_search_terms
+
+
+def csr_for(*names: str, key: PrivateKey | None = None) -> str:
+    der = create_csr(key or generate_private_key(KeyType.EC256), [parse_identifier(name) for name in names])
+    return base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()
+
+
+async def read_page(harness, access=ALL_CERTIFICATES, search="", offset=0, limit=100):
+    return await harness.services.certificates.deleted.read_page(
+        access, parse_search_terms(search), PageRequest(offset, limit).select_from_sorted
+    )

@@ -1,0 +1,23 @@
+from acme_manager.domain.discovery.discovered import DiscoveredCertificate
+from acme_manager.server.services.discovery.inventory import OBSERVATIONS
+from tests.unit.server.services.collections.harness import Sample
+from tests.unit.server.services.harness import NOW
+
+
+def make_observation(key: str, number: int) -> DiscoveredCertificate:
+    seen = int(NOW.timestamp()) + number
+    return DiscoveredCertificate(
+        certificate=key,
+        names="a.test",
+        serial="1",
+        issuer="CA",
+        encryption="",
+        begins=0,
+        ends=seen,
+        since=0,
+        seen=seen,
+        by="nmap",
+    )
+
+
+SAMPLES = [Sample(OBSERVATIONS, make_observation)]

@@ -1,0 +1,7 @@
+from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
+from tests.unit.server.services.collections.harness import Sample
+from tests.unit.server.services.harness import NOW
+
+SAMPLES = [
+    Sample(RESTORE_REVIEWS, lambda _key, number: RestoreReview(restored_at=NOW, token_ids=(str(number),)), [REVIEW_KEY])
+]

@@ -1,0 +1,105 @@
+"""The Get started checklist stays until every step is done or dismissed."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from acme_manager.common.config.model import DnsCredentials
+from acme_manager.common.errors import IssuerUnavailable
+from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from tests.unit.server.api.harness import ADMIN, Api, open_api
+from tests.unit.server.services.harness import ALICE, certificate_params
+from tests.unit.server.web.browser import Browser, Form, administrator
+
+
+async def get_next_step(admin: Browser) -> str:
+    """Return the text of the checklist's primary button; empty without a checklist."""
+    cards = (await admin.get()).root.all(id="get-started")
+    return cards[0].one("a", class_="primary").text if cards else ""
+
+
+async def press(admin: Browser, text: str) -> None:
+    (form,) = [form for form in (await admin.get()).id("get-started").all("form") if form.text == text]
+    assert (await admin.submit(Form.read(form))).goes_to == "./"
+
+
+def report_host(api: Api, probe: ServedCertificateProbe | None) -> None:
+    installed = InstalledCertificate(issuer="test", domain=certificate_params().domain, fingerprint="a", served=probe)
+    api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,)))
+
+
+async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        settings = api.services.settings
+        config = settings.config
+        settings.apply_config(attrs.evolve(config, issuers={}))
+        assert await get_next_step(admin) == "Add an issuer"
+        settings.apply_config(config)
+        assert await get_next_step(admin) == "Add DNS credentials"
+        settings.apply_config(
+            attrs.evolve(config, dns_credentials={"lab": DnsCredentials(name="lab", provider="pdns")})
+        )
+        own_certificate = certificate_params(domain="acme.example.com", name=API_CERTIFICATE_NAME)
+        await api.harness.certificates.request(SERVER_CALLER, own_certificate)
+        assert await get_next_step(admin) == "Request a certificate"
+        await api.harness.certificates.request(ALICE, certificate_params())
+        settings.apply_config(config)  # an installation with certificates needs no DNS credentials
+        for probe in (None, ServedCertificateProbe(why="connection refused")):
+            report_host(api, probe)
+            assert await get_next_step(admin) == "Add a host"
+        report_host(api, ServedCertificateProbe(ok=True))
+        assert await get_next_step(admin) == "Set up notifications"
+        await press(admin, "Dismiss")
+        assert await get_next_step(admin) == ""
+
+
+async def test_dismissal_applies_to_all_administrators_and_can_be_undone() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        colleague = await administrator(api)
+        await admin.submit((await admin.get()).form("get-started"), steps="dns")
+        assert await get_next_step(colleague) == "Request a certificate"
+        await press(colleague, "Restore Add DNS credentials")
+        assert await get_next_step(admin) == "Add DNS credentials"
+        await press(admin, "Dismiss")
+        assert await get_next_step(colleague) == ""
+
+
+@pytest.mark.parametrize(
+    ("steps", "data_format", "status"),
+    [
+        ([], formats.NEWEST, 400),
+        (["dns", "typo"], formats.NEWEST, 400),
+        (["dns"], formats.DISMISSED_CHECKLIST_STEPS - 1, 409),
+    ],
+)
+async def test_refused_dismissal_changes_nothing(
+    steps: list[str], data_format: int, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_api() as api:
+        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _cluster: data_format)
+        response = await api.client.post("/api/v1/get-started", json={"steps": steps}, headers=ADMIN)
+        assert response.status_code == status
+        assert await get_next_step(await administrator(api)) == "Add DNS credentials"
+
+
+async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_checklist() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        settings = api.services.settings
+        credentials = DnsCredentials(name="lab", provider="pdns")
+        settings.apply_config(attrs.evolve(settings.config, dns_credentials={"lab": credentials}))
+        api.services.issuer_settings.dns_status.record_test(credentials, "lab.example", "wrong key")
+        for name in settings.issuers:
+            api.harness.issuer_health.record_check(name, IssuerUnavailable("down"))
+        assert await get_next_step(admin) == "Fix the issuer"
+        api.harness.issuer_health.record_check("test", None)
+        await api.harness.certificates.request(ALICE, certificate_params())
+        assert await get_next_step(admin) == "Fix the DNS credentials"
+        await admin.submit((await admin.get()).form("get-started"), steps="host notifications")
+        assert await get_next_step(admin) == ""

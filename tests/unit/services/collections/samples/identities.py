@@ -1,5 +1,0 @@
-from acme_manager.domain.refs import ObjectKind
-from acme_manager.services.runtime.identities import IDENTITIES, Identity
-from tests.unit.services.collections.harness import Sample
-
-SAMPLES = [Sample(IDENTITIES, lambda name, number: Identity(kind=ObjectKind.TEAM, name=name, uid=f"{number:016x}"))]

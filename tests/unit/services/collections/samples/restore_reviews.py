@@ -1,7 +1,0 @@
-from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
-from tests.unit.services.collections.harness import Sample
-from tests.unit.services.harness import NOW
-
-SAMPLES = [
-    Sample(RESTORE_REVIEWS, lambda _key, number: RestoreReview(restored_at=NOW, token_ids=(str(number),)), [REVIEW_KEY])
-]

@@ -1,5 +1,0 @@
-from acme_manager.domain.notifications.schedule import NotificationState
-from acme_manager.services.notifications.history import SENT_NOTIFICATIONS
-from tests.unit.services.collections.harness import Sample
-
-SAMPLES = [Sample(SENT_NOTIFICATIONS, lambda _key, number: {"hook": NotificationState(address=str(number))}, [""])]

@@ -1,5 +1,0 @@
-from acme_manager.domain.access.team import Team
-from acme_manager.services.access.teams.store import TEAMS
-from tests.unit.services.collections.harness import Sample
-
-SAMPLES = [Sample(TEAMS, lambda _owner, number: Team(most_certificates=number))]
