@@ -19,7 +19,7 @@ _PART = re.compile(
 
 
 class Block(NamedTuple):
-    """A fenced block. `run` is the word after its language, which readers don't see: see CONTRIBUTING.md."""
+    """A fenced block. `run` is the word after its language, which readers don't see: see common-changes.md."""
 
     page: str
     heading: str

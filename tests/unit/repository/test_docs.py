@@ -16,6 +16,7 @@ from tests.support.manual import steps
 
 ROOT = Path(__file__).parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+REPOSITORY_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("tests/**/README.md"), *ROOT.glob("config/README.md")])
 
 
 def anchors(page: Path) -> set[str]:
@@ -24,13 +25,21 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", sorted(ROOT.glob("*.md")), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", REPOSITORY_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path) -> None:
     """The build of the manual's website checks the links in docs/."""
     links = re.findall(r"\]\(([^)#\s]*)(?:#([^)]*))?\)", page.read_text())
     local = [(page.parent / file if file else page, anchor) for file, anchor in links if "://" not in file]
     assert [target for target, _ in local if not target.exists()] == []
     assert [(target.name, anchor) for target, anchor in local if anchor and anchor not in anchors(target)] == []
+
+
+def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
+    files = [str(file) for folder in ("acme_manager", "scripts", "tests") for file in (ROOT / folder).rglob("*.py")]
+    pages = [ROOT / "CONTRIBUTING.md", *ROOT.glob("tests/**/README.md"), *ROOT.glob("docs/internals/*.md")]
+    named = {name for page in pages for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
+    missing = {name for name in named if not any(file.endswith(f"/{name}") for file in files)}
+    assert missing == {"tests/unit/server/services/collections/samples/notes.py"}  # the file that a recipe adds
 
 
 def test_every_page_referenced_in_code_exists() -> None:
@@ -61,7 +70,7 @@ def test_generated_tables_are_up_to_date(page: str) -> None:
 
 
 def test_every_command_of_the_manual_is_run_or_says_that_it_is_an_example() -> None:
-    """See CONTRIBUTING.md for these words."""
+    """See docs/internals/common-changes.md for these words."""
     commands = [block for page in pages() for block in blocks(page) if block.language in {"sh", "bash", "console"}]
     assert len(commands) > 20
     assert [block for block in commands if block.run not in {"dev", "tested", "example"}] == []

@@ -1,4 +1,4 @@
-"""Adds a certificate field to a copy of the code, as CONTRIBUTING.md describes, and checks that it works everywhere."""
+"""Adds a certificate field to a copy of the code, as the manual describes, and checks that it works everywhere."""
 
 from __future__ import annotations
 
