@@ -17,6 +17,7 @@ from quart import Blueprint, Response
 
 from acme_manager.common.config.model import VAULT_PKI
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 from acme_manager.common.util.concurrency import CooperativeIterator, PeriodicYielder
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.bulk_operations.operation import (
@@ -199,10 +200,11 @@ async def describe_certificate_selection(
         if isinstance(selector, CertificateSelector) and selector.owners
         else []
     )
+    is_owner_implied = tuple(selector.owners) == (DEFAULT_OWNER,) and bool(certificate_names or serials)
     pairs = [
         ("Selection", "all certificates" if selector.all else ""),
         ("Issuer", " or ".join(selector.issuers)),
-        ("Owner", format_truncated_name_list(map(quote_owner_name, selector.owners))),
+        ("Owner", "" if is_owner_implied else format_truncated_name_list(map(quote_owner_name, selector.owners))),
         ("Name", " or ".join(selector.names)),
         ("Key type", " or ".join(map(format_key_type, selector.key_types))),
         (

@@ -9,9 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.bulk_operations.operation import BulkOperationFailure
+from acme_manager.domain.bulk_operations.operation import BulkOperationFailure, CertificateSelector
 from acme_manager.domain.request_bodies import OperationParams
-from acme_manager.server.web.bulk_operations import BulkOperationDraft, group_failures_by_cause
+from acme_manager.server.web.bulk_operations import (
+    BulkOperationDraft,
+    describe_certificate_selection,
+    group_failures_by_cause,
+)
 from acme_manager.server.web.rendering.forms import Form
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params
@@ -264,3 +268,9 @@ async def test_the_confirmation_does_not_apply_to_other_certificates_of_the_same
         refused = await admin.submit(preview.form("operation-start"), typed="1")
         assert "select other certificates than in the preview" in refused.text
         assert not api.services.operations.list_operations()
+
+
+@pytest.mark.parametrize(("owner", "labels"), [("default", ["Certificate"]), ("shop", ["Owner", "Certificate"])])
+async def test_selection_of_named_certificates_omits_the_default_owner(owner, labels):
+    selector = CertificateSelector(owners=(owner,), keys=(f"{owner}/blog",))
+    assert [label for label, _ in await describe_certificate_selection(selector)] == labels
