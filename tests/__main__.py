@@ -84,7 +84,7 @@ _WITHOUT_EXHAUSTIVE_TESTS = _without(
     "tests/unit/server/api/test_addresses.py",
     "tests/unit/server/api/test_destructive_routes.py",
     "tests/unit/server/api/test_query_cost.py",
-    "tests/unit/server/api/test_renewability.py",
+    "tests/unit/server/api/issuers/test_renewability.py",
     "tests/unit/domain/certificates/test_fields.py",
     "tests/unit/server/growth",
     "tests/unit/server/ring/protocol/test_streams.py",

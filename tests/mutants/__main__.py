@@ -46,7 +46,7 @@ CORES = {
             *(f"tests/unit/server/services/{name}" for name in ("certificate_store", "revocation")),
             *(
                 "tests/unit/server/issuance",
-                "tests/unit/server/services/test_formats.py",
+                "tests/unit/server/formats/test_records.py",
                 "tests/unit/server/dns/test_rate_limiter.py",
             ),
             *(f"tests/unit/server/acme_server/test_{name}.py" for name in ("orders", "revocation")),

@@ -19,7 +19,6 @@ from acme_manager.common.storage.guarded import GuardedStorage
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.server.dns.solver import DnsSolverFactory
-from acme_manager.server.services.access.host_access import HostAccessInspector
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.wiring import AccessServices, build_access_services
 from acme_manager.server.services.activity.wiring import ActivityServices, make_activity_services
@@ -49,6 +48,7 @@ from acme_manager.server.services.dane.wiring import make_tlsa_monitor
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.wiring import EndpointServices, build_endpoint_services
 from acme_manager.server.services.get_started import DismissedChecklistSteps
+from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.streams.streams import AgentStreams
 from acme_manager.server.services.hosts.streams.wiring import build_agent_streams

@@ -24,7 +24,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.access.enrollment import build_host_token_purpose
+from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
 
 routes = Blueprint("endpoint_checks", __name__, url_prefix="/api/v1/endpoint-checks")
 

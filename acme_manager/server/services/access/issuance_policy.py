@@ -37,8 +37,8 @@ from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACT
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.access.approvals.workflow import Approvals
-from acme_manager.server.services.access.takeover import TakeoverGuard
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
+from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 

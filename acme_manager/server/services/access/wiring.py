@@ -12,7 +12,6 @@ from acme_manager.domain.relations import Relation
 from acme_manager.server.oidc.providers import OidcClientCache
 from acme_manager.server.services.access.api_keys.audit import ApiKeyChangeAuditor
 from acme_manager.server.services.access.approvals.workflow import Approvals
-from acme_manager.server.services.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.access.freshness import AccessFreshness
 from acme_manager.server.services.access.install_commands import InstallCommands
 from acme_manager.server.services.access.invitations import InvitationStore
@@ -32,6 +31,7 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.runtime.dependencies import NodeDeps

@@ -40,7 +40,6 @@ from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.access.enrollment import HostTokenBinder
 from acme_manager.server.services.activity.attempts import DELETED, RUNNING
 from acme_manager.server.services.audit.context import acting_for, get_current_origin
 from acme_manager.server.services.certificate_store.archive import (
@@ -56,6 +55,7 @@ from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
+from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.preflight.validation import check_token_may_modify

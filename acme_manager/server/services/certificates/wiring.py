@@ -9,7 +9,6 @@ import attrs
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.access.takeover import TakeoverGuard
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
@@ -31,6 +30,7 @@ from acme_manager.server.services.certificates.pending_moves import PendingMoves
 from acme_manager.server.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.server.services.certificates.restoration import RestorationService
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.limits.wiring import LimitServices
 from acme_manager.server.services.orders.issuing import IssuanceService

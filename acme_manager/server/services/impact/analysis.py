@@ -23,8 +23,8 @@ from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import FlawKind, Verdict
-from acme_manager.server.services.access.host_access import LockOutPlan
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.hosts.access.inspector import LockOutPlan
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.impact.effects import (
     EFFECTS,

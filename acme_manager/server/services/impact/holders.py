@@ -23,9 +23,9 @@ from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.server.services.access.host_access import HostAccessInspector
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.fetches import CertificateFetch, CertificateFetchLog
+from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.effects import Outage

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
-from acme_manager.server.services.access.host_access import HostAccessInspector
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES

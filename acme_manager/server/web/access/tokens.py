@@ -44,7 +44,6 @@ from acme_manager.server.actions.access.tokens import (
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.http_server.endpoint import current_server_endpoint
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.server.services.access.tokens.installs import apply_installs
 from acme_manager.server.services.access.tokens.service import compute_secret_version, compute_token_version
 from acme_manager.server.services.access.tokens.update_fields import (
@@ -53,6 +52,7 @@ from acme_manager.server.services.access.tokens.update_fields import (
     token_to_params,
 )
 from acme_manager.server.services.access.tokens.validation import normalize_token_params
+from acme_manager.server.services.hosts.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.server.web.access.token_coverage import (

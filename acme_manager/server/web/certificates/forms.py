@@ -55,11 +55,11 @@ from acme_manager.server.actions.certificates.request_defaults import (
 )
 from acme_manager.server.actions.certificates.update_checks import find_update_faults
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.access.host_access import HostToken
 from acme_manager.server.services.certificate_store.archive import (
     compute_deletion_id,
 )
 from acme_manager.server.services.certificates.choices import RequestFormChoices
+from acme_manager.server.services.hosts.access.inspector import HostToken
 from acme_manager.server.services.hosts.status.queries import DeploymentPage
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.services.impact.updates import analyze_certificate_update, report_dropped_names

@@ -21,7 +21,7 @@ from acme_manager.server.actions.certificates.key_compromise import (
     wait_for_lock_out_data,
 )
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.access.host_access import LockOutPlan
+from acme_manager.server.services.hosts.access.inspector import LockOutPlan
 from acme_manager.server.services.impact.model import ImpactAction
 from acme_manager.server.web.certificates.form_helpers import (
     FIELD_LABELS,

@@ -10,7 +10,7 @@ import attrs
 from acme_manager.domain.refs import ObjectKind
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.access.credential_model import STORAGE_PREFIXES, bearer_headers
-from tests.unit.server.api.issuer_settings import CA, DNS, send
+from tests.unit.server.api.issuers.issuer_settings import CA, DNS, send
 from tests.unit.server.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.server.services.harness import FixedClock
 

@@ -21,8 +21,8 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.server.acme_server.helpers import open_audited
 from tests.unit.server.services.audit.sample_entries import plant_entry
 from tests.unit.server.services.bulk_operations.harness import open_operating
-from tests.unit.server.services.cleanup.harness import open_cleaning, secret
-from tests.unit.server.services.cleanup.samples import build_sample_storage
+from tests.unit.server.services.certificates.cleanup.harness import open_cleaning, secret
+from tests.unit.server.services.certificates.cleanup.samples import build_sample_storage
 from tests.unit.server.services.harness import (
     ALICE,
     NOW,

@@ -11,7 +11,7 @@ from acme_manager.common.ports.storage import VersionedValue
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.workers.leader import LeaderTermRunner
-from tests.unit.server.services.cleanup.harness import WEB, open_cleaning, put, secret
+from tests.unit.server.services.certificates.cleanup.harness import WEB, open_cleaning, put, secret
 from tests.unit.server.services.harness import open_harness, worker_runs
 from tests.unit.server.services.state.snapshots import storage_with_snapshot
 

@@ -16,7 +16,7 @@ from acme_manager.domain.refs import ObjectKind
 from tests.unit.admin_cli.cli import open_cli
 from tests.unit.server.api.audit.helpers import open_audited
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.api.issuer_settings import CA, DNS, send
+from tests.unit.server.api.issuers.issuer_settings import CA, DNS, send
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, FixedClock, certificate_params
 from tests.unit.server.web.browser import administrator

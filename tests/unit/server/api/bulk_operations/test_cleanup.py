@@ -5,7 +5,7 @@ import pytest
 from acme_manager.common.errors import StorageDenied
 from acme_manager.server.api import bulk_operations
 from tests.unit.server.api.harness import ADMIN, open_api
-from tests.unit.server.services.cleanup.harness import WEB, put, secret
+from tests.unit.server.services.certificates.cleanup.harness import WEB, put, secret
 
 PATH = "/api/v1/operations/cleanup"
 

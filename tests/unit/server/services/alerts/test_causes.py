@@ -25,7 +25,7 @@ from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.server.actions.dns import DnsTestResult
 from tests.fakes.hierarchy import to_pem
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.api.issuer_settings import CA, DNS, send
+from tests.unit.server.api.issuers.issuer_settings import CA, DNS, send
 from tests.unit.server.services.alerts.viewers import compute_active_alerts
 from tests.unit.server.services.endpoints.monitoring import INTERMEDIATE, SHOP, open_monitor
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params

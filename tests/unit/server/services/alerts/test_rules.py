@@ -21,7 +21,7 @@ from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketL
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.services.alerts import rules
 from acme_manager.server.services.alerts.rule import Effect, Rule
-from tests.unit.server.api.issuer_settings import DNS, send
+from tests.unit.server.api.issuers.issuer_settings import DNS, send
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.services.notifications.incident import publish_certificate, start_incident
 from tests.unit.server.services.notifications.site import ADMINISTRATORS, Site, open_site

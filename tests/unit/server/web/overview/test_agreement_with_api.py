@@ -8,7 +8,7 @@ import pytest
 
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.times import format_rfc3339
-from tests.unit.server.api.issuer_settings import DNS, send
+from tests.unit.server.api.issuers.issuer_settings import DNS, send
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.services.notifications.incident import publish_certificate
 from tests.unit.server.services.notifications.site import Site, open_site

@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
+from tests.unit.server.api.issuers.issuer_settings import CA, DNS, FIELDS, SECRET, send
 from tests.unit.server.dns.sources.helpers import build_registry
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator

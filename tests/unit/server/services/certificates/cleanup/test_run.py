@@ -19,8 +19,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.server.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage
-from tests.unit.server.services.cleanup.harness import WEB, open_cleaning, pem, put, secret
-from tests.unit.server.services.cleanup.samples import build_sample_storage
+from tests.unit.server.services.certificates.cleanup.harness import WEB, open_cleaning, pem, put, secret
+from tests.unit.server.services.certificates.cleanup.samples import build_sample_storage
 from tests.unit.server.services.harness import ALICE, FixedClock, MovableClock, certificate_params
 
 TOKEN_ID = "6ae1c1c4-92b9-4c3c-b0a5-6d3d1a7d0f11"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.fakes.storage import MemoryStorage
-from tests.unit.server.services.cleanup.harness import WEB, put
+from tests.unit.server.services.certificates.cleanup.harness import WEB, put
 from tests.unit.server.services.harness import MovableClock
 
 

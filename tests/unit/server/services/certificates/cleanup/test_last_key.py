@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.server.services.cleanup.harness import open_cleaning
+from tests.unit.server.services.certificates.cleanup.harness import open_cleaning
 from tests.unit.server.services.harness import ALICE, NOW, certificate_params
 from tests.unit.server.services.revocation.boulder import Boulder
 

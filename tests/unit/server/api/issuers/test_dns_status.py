@@ -10,7 +10,7 @@ from acme_manager.common.errors import DnsFailed
 from acme_manager.server.actions.dns import DnsTestResult
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.api.issuer_settings import DNS, FIELDS, SECRET, send
+from tests.unit.server.api.issuers.issuer_settings import DNS, FIELDS, SECRET, send
 
 ZONES = [f"zone{number}.test" for number in range(6)]
 CREDENTIALS = DNS | {"zones": ZONES}

@@ -17,7 +17,7 @@ from acme_manager.domain.alerts.runbook import build_runbook_link
 from acme_manager.domain.certificates.certificate import CertificateId
 from tests.fakes.dns import MemoryLookup
 from tests.unit.server.api.harness import ADMIN, open_api
-from tests.unit.server.api.issuer_settings import CA, DNS, FIELDS, SECRET, WRONG_SECRET, send, use_memory_dns
+from tests.unit.server.api.issuers.issuer_settings import CA, DNS, FIELDS, SECRET, WRONG_SECRET, send, use_memory_dns
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.setup_forms import SECRET_INPUT, fill_in

@@ -15,7 +15,7 @@ from acme_manager.domain.cluster import formats
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.api.issuer_settings import CA, send
+from tests.unit.server.api.issuers.issuer_settings import CA, send
 from tests.unit.server.services.harness import FixedClock
 from tests.unit.server.web.browser import administrator
 

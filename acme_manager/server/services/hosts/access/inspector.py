@@ -13,10 +13,10 @@ from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.relations import Relation
-from acme_manager.server.services.access.enrollment import HostEnrollment
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.revocation.revocation import RevocationService

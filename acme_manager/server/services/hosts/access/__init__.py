@@ -1,0 +1,1 @@
+"""Enrolls hosts, and finds the tokens and certificates that each host has."""
