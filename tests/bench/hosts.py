@@ -117,7 +117,7 @@ class Fleet:
             issuer="test", this_update=format_rfc3339(NOW), next_update=format_rfc3339(NOW + timedelta(days=30))
         )
         report = AgentHostReport(host=f"host-{number:05}", version="0.1.0", certificates=tuple(installed), crls=(crl,))
-        self.api.services.activity.reports.accept_report("alice", report, sender=f"token-{number:05}")
+        self.api.services.hosts.reports.accept_report("alice", report, sender=f"token-{number:05}")
 
     def _build_installed(self, installed: Certificate) -> InstalledCertificate:
         expiry = format_rfc3339(parse_go_time(installed.expires))
@@ -136,7 +136,7 @@ class Fleet:
         if seconds > 1:
             self._advance(seconds - 1)
             # Stands in for the background refresh.
-            await self.api.services.catalogue.hosts.count_hosts(ALL_CERTIFICATES)
+            await self.api.services.hosts.catalogue.count_hosts(ALL_CERTIFICATES)
         self._advance(1)
 
     def _advance(self, seconds: int) -> None:
@@ -224,7 +224,7 @@ async def bench_hosts(rounds: int) -> None:
                 Fleet(await stack.enter_async_context(open_api(clock=clock, cluster=GroupedMapNode())), clock, size)
             )
             fleets[-1].populate()
-        count_large_fleet = partial(fleets[-1].api.services.catalogue.hosts.count_hosts, ALL_CERTIFICATES)
+        count_large_fleet = partial(fleets[-1].api.services.hosts.catalogue.count_hosts, ALL_CERTIFICATES)
         first_query = await _describe_long_request(count_large_fleet)
         requests = [await _list_requests(fleet.api) for fleet in fleets]
         browser = await administrator(fleets[-1].api)

@@ -139,7 +139,7 @@ async def count_visible_alerts(viewer: Viewer) -> AlertCount:
     Collecting alerts takes a pass over all certificates, so a recent count is reused if there is much to collect.
     """
     services = current_services()
-    hosts = await services.catalogue.hosts.count_hosts(ALL_CERTIFICATES)
+    hosts = await services.hosts.catalogue.count_hosts(ALL_CERTIFICATES)
     is_large = services.certificates.actions.count_all() + hosts.total > _MAX_OBJECTS_FOR_FRESH_COUNT
     recent = services.alerts.recent_counts.get(_build_count_key(viewer))
     if recent is not None and (is_large or recent.total > _MAX_ALERTS_FOR_FRESH_COUNT):
@@ -203,7 +203,7 @@ def describe_failing_sites(outage: FirstPredictedOutage) -> str:
     """Return the sites that get a wrong certificate from an outage's host; empty if the agent names no site."""
     if outage.certificate is None or not outage.begun or not outage.host:
         return ""
-    for host, installed in current_services().activity.reports.hosts_with_certificate(outage.certificate):
+    for host, installed in current_services().hosts.reports.hosts_with_certificate(outage.certificate):
         if host.report.host == outage.host and installed.served is not None:
             return format_truncated_name_list(dict.fromkeys(installed.served.failing_sites))
     return ""
@@ -306,7 +306,7 @@ def _is_outage_of_deployed_certificate(key: str, forecast: OutageForecast) -> bo
 
 
 def _is_deployed(certificate_key: str) -> bool:
-    return current_services().activity.reports.count_hosts_with_certificate(CertificateId.from_key(certificate_key)) > 0
+    return current_services().hosts.reports.count_hosts_with_certificate(CertificateId.from_key(certificate_key)) > 0
 
 
 def find_certificate_to_restore(viewer: Viewer, alert: Alert) -> CertificateId | None:

@@ -121,7 +121,7 @@ async def _has_verified_host() -> bool:
 
     Old reports and earlier versions count too, so that an incident doesn't bring the checklist back.
     """
-    async for host in CooperativeIterator(list(current_services().activity.reports.all_reports().values())):
+    async for host in CooperativeIterator(list(current_services().hosts.reports.all_reports().values())):
         if any(installed.served and installed.served.shown for installed in host.report.certificates):
             return True
     return False

@@ -50,8 +50,14 @@ from acme_manager.server.services.endpoints.wiring import EndpointServices, buil
 from acme_manager.server.services.get_started import DismissedChecklistSteps
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import HostReport
-from acme_manager.server.services.hosts.streams.streams import AgentStreams
-from acme_manager.server.services.hosts.streams.wiring import build_agent_streams
+from acme_manager.server.services.hosts.wiring import (
+    HostServices,
+    build_host_enrollment,
+    build_host_indexes,
+    build_host_reports,
+    build_host_services,
+    build_host_token_binder,
+)
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
@@ -114,19 +120,18 @@ class Services:
     endpoints: EndpointServices
     search: SearchServices
     health: HealthServices
+    hosts: HostServices
     limits: LimitServices
     renewal: RenewalServices
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
-    agent_streams: AgentStreams
     audit: AuditLog
     certificate_audit: CertificateAudit
     tlsa: TlsaMonitor
     compliance: ComplianceReporter
     operations: BulkOperations
     key_compromise: KeyCompromiseActions
-    host_access: HostAccessInspector
     impact: ImpactAnalyzer
     certificate_moves: CertificateMoves
     imports: ImportServices
@@ -234,6 +239,7 @@ def make_services(
     """Create everything between the adapters and the API. Starts nothing."""
     context = deps.context
     activity = make_activity_services(deps)
+    host_reports = build_host_reports(deps)
     deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
     audit = make_audit_log(deps, acme_clients)
     certificate_audit = CertificateAudit(deps, audit)
@@ -249,10 +255,11 @@ def make_services(
     access = build_access_services(
         deps, owners, audit, activity, acme_clients, revocations.unrevoked, shared_keys, analyze_revocations
     )
+    host_token_binder = build_host_token_binder(deps, access, audit)
     version_checker = VersionChecker(
         deps=deps,
         revoked=revocations.versions.revoked,
-        reports=activity.reports,
+        reports=host_reports,
         fetches=activity.fetches,
         endpoints=endpoints,
     )
@@ -262,11 +269,13 @@ def make_services(
         limits,
         activity.progress,
         activity.attempts,
-        before_create=access.host_token_binder.update_bindings,
+        before_create=host_token_binder.update_bindings,
         version_checker=version_checker,
         acme_clients=acme_clients,
     )
-    lifecycle = build_certificate_services(deps, issuing, limits, access, audit, reports=activity.reports)
+    lifecycle = build_certificate_services(
+        deps, issuing, limits, access, audit, reports=host_reports, token_binder=host_token_binder
+    )
     renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets)
 
     async def list_other_users(certificate: Certificate, host: HostReport) -> Sequence[str]:
@@ -275,8 +284,8 @@ def make_services(
     host_access = HostAccessInspector(
         list_other_users=list_other_users,
         deps=deps,
-        reports=activity.reports,
-        enrollment=access.host_enrollment,
+        reports=host_reports,
+        enrollment=build_host_enrollment(deps, access),
         revocations=revocations,
         csrs=lifecycle.actions.manual_orders.csrs,
         audit=audit,
@@ -298,20 +307,32 @@ def make_services(
         version_checker,
     )
     operations = build_bulk_operations(
-        deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact
+        deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, host_reports, impact
     )
     issuer_settings = IssuerSettingsStore(deps)
     leader = make_leader_services(deps, issuing, lifecycle, access, issuer_settings.apply_as_new_leader)
-    catalogue = build_catalogue_services(deps, activity, renewal.plans)
+    host_indexes = build_host_indexes(deps, host_reports, renewal.plans)
+    catalogue = build_catalogue_services(deps, activity, renewal.plans, host_reports, host_indexes)
     health = make_health_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
     )
-    tlsa = make_tlsa_monitor(deps, activity.reports, issuing.store, issuing.key_reuse)
+    hosts = build_host_services(
+        deps,
+        activity,
+        access,
+        inspector=host_access,
+        token_binder=host_token_binder,
+        indexes=host_indexes,
+        discovered_expiry=catalogue.discovered_expiry,
+        isolation=health.isolation,
+    )
+    tlsa = make_tlsa_monitor(deps, host_reports, issuing.store, issuing.key_reuse)
     alerting = make_alert_services(
         deps,
         health,
         activity,
         catalogue,
+        hosts.catalogue,
         access,
         limits.budgets,
         lifecycle.shared_names,
@@ -328,7 +349,7 @@ def make_services(
         archive=revocations.archiver.archive,
         certificates=lifecycle.actions,
         owners=access.owners,
-        reports=activity.reports,
+        reports=host_reports,
         fetches=activity.fetches,
         restore_reviews=access.restore_reviews,
         pending_moves=lifecycle.restoration.pending_moves,
@@ -349,7 +370,7 @@ def make_services(
             restore_reviews=access.restore_reviews,
         ),
         revalidator=CertificateRevalidator(
-            deps=deps, store=issuing.store, versions=revocations.versions, reports=activity.reports, crls=renewal.crls
+            deps=deps, store=issuing.store, versions=revocations.versions, reports=host_reports, crls=renewal.crls
         ),
     )
     preflight = build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization)
@@ -362,9 +383,9 @@ def make_services(
         search=build_search_services(deps, lifecycle, audit),
         endpoints=build_endpoint_services(deps, endpoints, activity.discovery, private_cas),
         health=health,
+        hosts=hosts,
         limits=limits,
         renewal=renewal,
-        agent_streams=build_agent_streams(deps, activity, access, catalogue.hosts, health.isolation),
         acme_clients=acme_clients,
         audit=audit,
         certificate_audit=certificate_audit,
@@ -384,7 +405,6 @@ def make_services(
             certificates=lifecycle.actions,
             leaked_keys=lifecycle.leaked_keys,
         ),
-        host_access=host_access,
         impact=impact,
         certificate_moves=moves,
         imports=build_import_services(deps, issuing, lifecycle.actions, impact),

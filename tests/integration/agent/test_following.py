@@ -60,7 +60,7 @@ async def test_a_host_is_shown_as_it_reports_itself() -> None:
         await manager.send_host_report({"host": "web1", "certificates": [{"name": "front", "fingerprint": "f"}]})
         assert [
             host.report.host
-            for host, _ in server.api.services.activity.reports.hosts_with_certificate(
+            for host, _ in server.api.services.hosts.reports.hosts_with_certificate(
                 CertificateId("alice", name="front")
             )
         ] == ["web1"]

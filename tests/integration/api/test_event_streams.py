@@ -41,7 +41,7 @@ async def test_heartbeats_and_changes_reach_the_agent_through_a_proxy(proxy, cha
     async with open_documented_proxy(proxy, tmp_path, changes) as (server, url):
         token = server.api.token()["Authorization"].removeprefix("Bearer ")
         settings = ServerConnectionSettings(urls=(f"{url}/api/v1",), token=token, tls=client_context())
-        streams = server.api.services.agent_streams
+        streams = server.api.services.hosts.streams
         tracker = ServerListTracker()
         cache = ServerListCache()
         follower = EventStreamFollower(tracker, cache)
@@ -73,7 +73,7 @@ async def test_node_closes_the_stream_of_a_host_that_vanishes_without_closing_it
         await connection.send_all(
             build_request_head(f"{EVENTS}?digest={EMPTY_LIST_DIGEST}&stream=600", server.api.token())
         )
-        await wait_until(lambda: server.api.services.agent_streams.open_count)
+        await wait_until(lambda: server.api.services.hosts.streams.open_count)
         program = ctypes.create_string_buffer(DROP_ALL_PACKETS)
         connection.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
-        await wait_until(lambda: not server.api.services.agent_streams.open_count)
+        await wait_until(lambda: not server.api.services.hosts.streams.open_count)

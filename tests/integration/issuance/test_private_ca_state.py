@@ -199,7 +199,7 @@ async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_re
             installed = InstalledCertificate(
                 issuer=CLIENT_ISSUER, domain="worker", serial=current.serial, fingerprint=current.fingerprint
             )
-            api.services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=(installed,)))
+            api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web", certificates=(installed,)))
 
         async def read_status():
             (certificate,) = await (await api.client.get("/api/v1/certificates", headers=ADMIN)).get_json()

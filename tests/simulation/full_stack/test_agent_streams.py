@@ -47,7 +47,7 @@ async def wait_until(condition, seconds):
 
 
 def list_streaming_nodes(cluster):
-    return [node for node in cluster.nodes if node.server and node.server.services.agent_streams.open_count]
+    return [node for node in cluster.nodes if node.server and node.server.services.hosts.streams.open_count]
 
 
 @asynccontextmanager

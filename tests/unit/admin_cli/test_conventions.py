@@ -118,7 +118,7 @@ async def test_window_in_days_is_stored_as_every_release_reads_it():
 
 async def test_redeploy_explains_that_an_ordinary_host_is_no_destination():
     async with open_cli() as cli:
-        reports = cli.scene.services.activity.reports
+        reports = cli.scene.services.hosts.reports
         (host,) = reports.reports_of_host("shop", HOST)
         reports.publish_report(replace(host, report=attrs.evolve(host.report, redelivers=False)))
         assert "is not a destination" in await cli.text(f"host redeploy {HOST}", expect=1)

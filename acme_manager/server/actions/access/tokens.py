@@ -144,10 +144,10 @@ async def revoke_tokens_with_audit(
             action="token.revoke", subject=token, detail=_describe_token_owner(token), status=200, **sender
         )
         if dismiss_hosts:
-            registry = current_services().activity.reports
+            registry = current_services().hosts.reports
             reports = registry.list_reports_sent_with_token(token.id)
             reports += (report for report in registry.reports_of_host(token.username, token.host) if not report.senders)
-            await current_services().activity.host_records.remove_hosts(
+            await current_services().hosts.changes.remove_hosts(
                 [report for report in reports if is_report_from_host_token(report, token)]
             )
 

@@ -67,7 +67,7 @@ async def start_key_replacement(
 async def wait_for_lock_out_data() -> None:
     """On a new leader, wait for all certificates and host reports: a lock-out must see every host that it affects."""
     await current_services().certificates.actions.take_over.wait_until_loaded()
-    await current_services().activity.host_records.load_reports()
+    await current_services().hosts.changes.load_reports()
 
 
 async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:
@@ -103,7 +103,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
                 await current_services().certificates.deletion.delete(used.certificate.id, revoke=True, reason=reason)
     for id in plan.pending_csrs:  # otherwise, a person would buy a certificate for the host's key
         await current_services().certificates.actions.manual_orders.csrs.delete_host_csr(id)
-    await current_services().activity.host_records.remove_hosts([plan.report])
+    await current_services().hosts.changes.remove_hosts([plan.report])
     tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
     certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"
     request.owner = plan.report.owner

@@ -95,7 +95,7 @@ COLUMNS: Mapping[str, CertificateTableColumn] = {
         CertificateTableColumn(
             key="hosts",
             label="Hosts",
-            text=lambda entry: current_services().activity.reports.count_hosts_with_certificate(entry.id),
+            text=lambda entry: current_services().hosts.reports.count_hosts_with_certificate(entry.id),
         ),
         _make_field_column("acme_client"),
         *(_make_field_column(field.name) for field in ADDITIONAL_FIELDS),

@@ -77,7 +77,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
         viewer.get_acting_token(certificate.owner), certificate
     )
     creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
-    code, expires = await current_services().access.host_enrollment.create_enrollment_code(certificate, creator)
+    code, expires = await current_services().hosts.enrollment.create_enrollment_code(certificate, creator)
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
 
 
@@ -103,7 +103,7 @@ async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]
     if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
-    commands = await current_services().access.host_enrollment.commands.list_open_commands()
+    commands = await current_services().hosts.enrollment.commands.list_open_commands()
     return [command for command in commands if viewer.can_see_owner(command.certificate.owner)]
 
 
@@ -129,7 +129,7 @@ async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str)
     waiting_tokens = await _list_tokens_awaiting_certificate(certificate)
     statuses = list(islice(_iter_host_setup_statuses(certificate, waiting_tokens), _MAX_SETUP_STATUSES))
     if enrollment_id:
-        host, setup_error = await current_services().access.host_enrollment.get_enrollment_error(enrollment_id)
+        host, setup_error = await current_services().hosts.enrollment.get_enrollment_error(enrollment_id)
         if setup_error:
             statuses.insert(
                 0, HostSetupStatus(host=host, severity=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)
@@ -141,8 +141,8 @@ async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[To
     """Return the tokens of the hosts that are enrolled for a certificate, but have not reported the certificate."""
     services = current_services()
     reporting_ids = set[str]()
-    async for report, _ in CooperativeIterator(tuple(services.activity.reports.hosts_with_certificate(certificate.id))):
-        reporting_ids.update(token.id for token in services.access.host_enrollment.find_host_tokens(report))
+    async for report, _ in CooperativeIterator(tuple(services.hosts.reports.hosts_with_certificate(certificate.id))):
+        reporting_ids.update(token.id for token in services.hosts.enrollment.find_host_tokens(report))
     return [
         token
         async for token in CooperativeIterator(services.access.tokens.list_tokens())
@@ -155,13 +155,13 @@ async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[To
 
 def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Token]) -> Iterator[HostSetupStatus]:
     """Yield the status of each host that has the certificate or is about to get it, latest first."""
-    reports = current_services().activity.reports.hosts_with_certificate(certificate.id)
+    reports = current_services().hosts.reports.hosts_with_certificate(certificate.id)
     for token in waiting_tokens:
         advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
         state = "agent installed, fetching the certificate"
         yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (
-        entry for entry in reports if not current_services().activity.reports.is_offline(entry[0], entry[1:])
+        entry for entry in reports if not current_services().hosts.reports.is_offline(entry[0], entry[1:])
     )
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
         status = _describe_host_setup(report.report.host, installed, certificate)

@@ -52,7 +52,7 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
 
     Raises NotFound, MissingScope, and InvalidRequest if the agent is still active and the viewer is no administrator.
     """
-    reports = current_services().activity.reports
+    reports = current_services().hosts.reports
     current_request().set_audit_subject(
         build_owned_subject(ObjectKind.HOST, owner, name) if name else Ref(kind=ObjectKind.HOST, name="silent hosts")
     )
@@ -61,18 +61,18 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
     host_reports = (
         reports.reports_of_host(owner, name)
         if name
-        else list(filter(current_services().catalogue.hosts.can_dismiss_host, reports.offline_hosts()))
+        else list(filter(current_services().hosts.catalogue.can_dismiss_host, reports.offline_hosts()))
     )
     host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
     if not host_reports:
         raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
-    if not viewer.admin and not all(map(current_services().catalogue.hosts.can_dismiss_host, host_reports)):
+    if not viewer.admin and not all(map(current_services().hosts.catalogue.can_dismiss_host, host_reports)):
         raise InvalidRequest(
             f"host '{name}' can't be removed from the list until it is disconnected, has been offline for 7 days, or "
             "its token has been revoked. An administrator can remove the host at any time",
             "host",
         )
-    await current_services().activity.host_records.remove_hosts(host_reports)
+    await current_services().hosts.changes.remove_hosts(host_reports)
     return len(host_reports)
 
 
@@ -81,7 +81,7 @@ def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
     current_request().set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, name))
     if viewer.can_see_owner(owner):
         viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
-    reports = list(current_services().activity.reports.reports_of_host(owner, name))
+    reports = list(current_services().hosts.reports.reports_of_host(owner, name))
     if not (reports and can_change_hosts(viewer, owner)):
         raise NotFound(f"there is no destination '{name}' that you may redeploy to: check its name on the Hosts page")
     destinations = [report for report in reports if report.report.redelivers]
@@ -91,7 +91,7 @@ def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
             "A host's agent installs new and missing certificates automatically. To deploy a new version, renew the "
             "certificate"
         )
-    current_services().activity.reports.request_redelivery(*destinations)
+    current_services().hosts.reports.request_redelivery(*destinations)
 
 
 def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:
@@ -105,8 +105,8 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
         token = current_services().access.tokens.get_token(token_id)
         if token.host:
             tokens.append(token)
-    for report in current_services().activity.reports.reports_of_host(owner, host):
-        tokens += current_services().access.host_enrollment.find_host_tokens(report)
+    for report in current_services().hosts.reports.reports_of_host(owner, host):
+        tokens += current_services().hosts.enrollment.find_host_tokens(report)
     if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
         subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
         raise NotFound(

@@ -149,9 +149,9 @@ async def _list_holders(viewer: Viewer, id: CertificateId, identifiers: Abstract
     access = viewer.read_access
     return [
         host.report.host
-        async for host, installed in CooperativeIterator(services.activity.reports.hosts_with_certificate(id))
+        async for host, installed in CooperativeIterator(services.hosts.reports.hosts_with_certificate(id))
         if (not identifiers or holds_version(installed, identifiers))
-        and services.catalogue.hosts.can_view_installed_certificate(access, id.owner, installed)
+        and services.hosts.catalogue.can_view_installed_certificate(access, id.owner, installed)
     ]
 
 

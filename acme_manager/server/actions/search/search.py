@@ -130,8 +130,8 @@ async def _collect_host_candidates(viewer: Viewer, query: GlobalQuery) -> Search
     access = viewer.read_access
     query_words = " ".join(spellings[0] for spellings in query.terms)
     candidates = []
-    async for host in CooperativeIterator(tuple(services.activity.reports.all_reports().values())):
-        installed = services.catalogue.hosts.select_visible(host, access)
+    async for host in CooperativeIterator(tuple(services.hosts.reports.all_reports().values())):
+        installed = services.hosts.catalogue.select_visible(host, access)
         if installed is None:
             continue
         name = host.report.host

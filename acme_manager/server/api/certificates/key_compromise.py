@@ -173,7 +173,7 @@ async def lock_out_host() -> Response:
     request.set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, params.host))
     reason = parse_permanent_revocation_reason(params.reason)
     await wait_for_lock_out_data()
-    plan = await current_services().host_access.plan_lock_out(owner, params.host)
+    plan = await current_services().hosts.access.plan_lock_out(owner, params.host)
     if params.preview:
         request.audit_action = None
         impact = await current_services().impact.analyze_lock_out(plan)
@@ -205,7 +205,7 @@ async def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkO
         )
         for used in plan.certificates
     ]
-    not_revoked = await current_services().host_access.list_other_requested_certificates(plan)
+    not_revoked = await current_services().hosts.access.list_other_requested_certificates(plan)
     return HostLockOutResponse(
         tokens=tokens,
         certificates=certificates,

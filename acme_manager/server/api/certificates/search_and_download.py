@@ -328,7 +328,7 @@ async def show_certificate_details() -> Response:
     certificate = app_services.certificates.actions.get_metadata(certificate_id, viewer.read_access)
     entry = await app_services.catalogue.certificates.get_entry(certificate.id)
     stored = await read_chain_and_versions(certificate.id)
-    deployments = await app_services.catalogue.hosts.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
+    deployments = await app_services.hosts.catalogue.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
     downloads = [
         CertificateDownloadResponse(
             by=fetch.by,
@@ -559,5 +559,5 @@ def _build_certificate_summary(entry: CatalogueEntry, health: Health, *, is_admi
         challenge=entry.challenge,
         profile=certificate.profile,
         acme_client=certificate.acme_client,
-        hosts=current_services().activity.reports.count_hosts_with_certificate(certificate.id),
+        hosts=current_services().hosts.reports.count_hosts_with_certificate(certificate.id),
     )

@@ -52,7 +52,7 @@ def build_event_stream_response(
         announced_urls=_list_announced_urls(),
     )
     response = Response(
-        _encode_events(current_services().agent_streams, limiter, stream_request),
+        _encode_events(current_services().hosts.streams, limiter, stream_request),
         headers={**_STREAM_HEADERS, "Cluster-Nodes": ",".join(stream_request.announced_urls or ())},
         content_type=EVENT_STREAM_MEDIA_TYPE,
     )
@@ -96,4 +96,4 @@ def _list_announced_urls() -> tuple[str, ...] | None:
     """Return the nodes' URLs; None if the agent should keep using its configured URL, such as a proxy's."""
     if _may_be_behind_proxy() or current_request().scheme != "https":
         return None
-    return current_services().agent_streams.refresh_nodes()
+    return current_services().hosts.streams.refresh_nodes()

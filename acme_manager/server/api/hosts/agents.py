@@ -194,11 +194,9 @@ async def submit_host_report() -> Response:
     caller = require_agent_token()
     report = await read_json_body(AgentHostReport)
     if Scope.READ.is_granted_by(caller.scope):
-        report = current_services().activity.reports.with_current_ids(report, caller)
+        report = current_services().hosts.reports.with_current_ids(report, caller)
     is_visible = _build_report_filter(caller, report.host) if caller.read_access.is_restricted else None
-    await current_services().activity.host_records.accept_report(
-        caller.username, report, can_see=is_visible, sender=caller.id
-    )
+    await current_services().hosts.changes.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
     return Response(b"", 204)
 
 
@@ -209,15 +207,15 @@ def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertifi
     """
     services = current_services()
     owner = caller.username
-    certificates = services.activity.reports.serials.certificates
+    certificates = services.hosts.reports.serials.certificates
     former_keys = set[str]()
     for binding in caller.bindings:
         former_keys |= {binding.former_key, f"{owner}/{binding.granted_as}", f"{owner}/{binding.first_granted_as}"}
     own_keys = {key for key in former_keys if certificates.get(key) is None}
-    for previous in services.activity.reports.reports_of_host(owner, host):
+    for previous in services.hosts.reports.reports_of_host(owner, host):
         if set(previous.senders) == {caller.id}:
             own_keys.update(installed.build_certificate_key(owner) for installed in previous.report.certificates)
-    can_view = partial(services.catalogue.hosts.can_view_installed_certificate, caller.read_access, owner)
+    can_view = partial(services.hosts.catalogue.can_view_installed_certificate, caller.read_access, owner)
     return lambda installed: installed.build_certificate_key(owner) in own_keys or can_view(installed)
 
 
@@ -278,11 +276,11 @@ async def list_hosts() -> Response:
     # Agents delete certificates that no other host lists.
     if not current_services().activity.worker_runs.has_finished_a_run(HOSTS_WORKER):
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
-    is_connected = current_services().agent_streams.presence.build_connected_check()
+    is_connected = current_services().hosts.streams.presence.build_connected_check()
     return json_response(
         [
             _build_host_deployment_response(certificate, host, installed, connected=is_connected(host.key))
-            for host, installed in current_services().activity.reports.hosts_with_certificate(certificate.id)
+            for host, installed in current_services().hosts.reports.hosts_with_certificate(certificate.id)
         ]
     )
 
@@ -297,7 +295,7 @@ def _build_host_deployment_response(
         host.report,
         reported_at=from_unix_milliseconds(host.last_reported_at(installed)),
         current=installed.fingerprint == certificate.fingerprint,
-        use=current_services().catalogue.hosts.evaluate_deployment(host, installed).use,
+        use=current_services().hosts.catalogue.evaluate_deployment(host, installed).use,
         connected=connected,
         served=served and attrs.asdict(served),  # msgspec sorts the attributes of attrs values
     )
@@ -348,8 +346,8 @@ async def wait_for_change() -> Response:
         current_services().activity.changes.list_visible_certificates(access, watched_keys) if changed else ()
     )
     fields: dict[str, Any] = {"digest": digest, "changed": changed}
-    is_visible = partial(current_services().catalogue.hosts.can_view_installed_certificate, access, caller.username)
-    redeliveries = current_services().activity.reports.pending_redeliveries(caller.username, is_visible)
+    is_visible = partial(current_services().hosts.catalogue.can_view_installed_certificate, access, caller.username)
+    redeliveries = current_services().hosts.reports.pending_redeliveries(caller.username, is_visible)
     if redeliveries:
         fields["redeliver"] = redeliveries
     prefix = encode_go_json(fields).removesuffix(b"}") + b',"certificates":'
@@ -434,7 +432,7 @@ async def enroll_agent() -> Response:
     """
     params = await read_json_body(HostParams)
     request = current_request()
-    codes = current_services().access.host_enrollment
+    codes = current_services().hosts.enrollment
     existing_token = require_agent_token() if has_bearer_authorization() else None
     invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
     if params.host:
@@ -453,7 +451,7 @@ async def enroll_agent() -> Response:
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
-        token_hosts = current_services().host_access.list_hosts_using_token(existing_token) if existing_token else ()
+        token_hosts = current_services().hosts.access.list_hosts_using_token(existing_token) if existing_token else ()
         token, bearer = await codes.enroll_host(
             invitation, params.host, existing_token, by=describe_client_address(), token_hosts=token_hosts
         )

@@ -199,8 +199,8 @@ async def search_hosts() -> Response:
         limit=pager.request.limit,
         after=pager.request.after,
     )
-    result = await current_services().catalogue.hosts.query_hosts(viewer.read_access, host_query)
-    newest_agent_version = current_services().catalogue.hosts.read_newest_agent_version()
+    result = await current_services().hosts.catalogue.query_hosts(viewer.read_access, host_query)
+    newest_agent_version = current_services().hosts.catalogue.read_newest_agent_version()
     return pager.build_response(
         result, (_convert_host(host, newest_agent_version, query.nested_limit or None) for host in result.hosts)
     )
@@ -211,10 +211,10 @@ async def search_hosts() -> Response:
 async def get_host(owner: str, name: str) -> Response:
     """Show a host and its certificates."""
     viewer = await require_viewer()
-    host = current_services().catalogue.hosts.get_host(viewer.read_access, owner, name)
+    host = current_services().hosts.catalogue.get_host(viewer.read_access, owner, name)
     if host is None:
         raise NotFound(f"'{owner}' has no host '{name}' that you may see: GET /api/v1/hosts lists the hosts")
-    return json_response(_convert_host(host, current_services().catalogue.hosts.read_newest_agent_version()))
+    return json_response(_convert_host(host, current_services().hosts.catalogue.read_newest_agent_version()))
 
 
 @routes.delete("/<owner>/<name>")
@@ -280,9 +280,7 @@ async def list_unreported_hosts() -> Response:
     If you don't recognize a host, its enrollment token may have been stolen: revoke the host's token.
     """
     return await paginate_as_json(
-        lambda: current_services().access.host_enrollment.find_tokens_without_reports(
-            current_services().activity.reports
-        ),
+        lambda: current_services().hosts.enrollment.find_tokens_without_reports(current_services().hosts.reports),
         lambda token: (token.id,),
         lambda token: UnreportedHostResponse(owner=token.username, name=token.host, token_id=token.id),
     )
@@ -293,7 +291,7 @@ async def list_unreported_hosts() -> Response:
 async def show_agent_upgrade() -> Response:
     """Show how many agents are outdated, and the command that upgrades an agent."""
     viewer = await require_viewer()
-    totals = await current_services().catalogue.hosts.count_hosts(viewer.read_access)
+    totals = await current_services().hosts.catalogue.count_hosts(viewer.read_access)
     advice = build_upgrade_advice(totals.outdated_agents)
     upgrade = AgentUpgradeResponse(
         version=advice.version,

@@ -31,14 +31,12 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
-from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
 _API_KEY_AUDIT_INTERVAL_SECONDS = 30.0  # a run reads one record
-_HOST_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -56,8 +54,7 @@ class AccessServices:
     sessions: WebSessions
     oidc: OidcClientCache
     invitations: InvitationStore  # of nodes
-    host_enrollment: HostEnrollment
-    host_token_binder: HostTokenBinder
+    install_commands: InstallCommands
     offboarding: Offboarding
     users: UserManagement
     restore_reviews: RestoreReviews
@@ -88,7 +85,6 @@ def build_access_services(
     freshness = AccessFreshness(deps, tokens, teams)
     sessions = WebSessions(deps, tokens, freshness, users)
     token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
-    host_token_binder = HostTokenBinder(deps=deps, tokens=tokens, audit=audit)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
     tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)
@@ -98,9 +94,6 @@ def build_access_services(
         context.flags.check_token_interval, "token expiry", token_cleaner.report_and_remove_expired
     )
     tasks.on_leader.add_periodic_worker(_API_KEY_AUDIT_INTERVAL_SECONDS, "API keys", api_key_auditor.audit_key_changes)
-    tasks.on_leader.add_periodic_worker(
-        _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
-    )
     tasks.map_cleanups.append(sessions.revocations.prune_shared_map)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
@@ -149,8 +142,7 @@ def build_access_services(
         sessions=sessions,
         oidc=OidcClientCache(clock),
         invitations=invitations,
-        host_enrollment=HostEnrollment(invitations=invitations, commands=install_commands, tokens=tokens, state=state),
-        host_token_binder=host_token_binder,
+        install_commands=install_commands,
         offboarding=Offboarding(
             deps=deps,
             audit=audit,

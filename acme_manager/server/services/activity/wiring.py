@@ -16,12 +16,8 @@ from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.server.services.activity.signals import UiChangeNotifier
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.discovery.wiring import build_discovery_inventory
-from acme_manager.server.services.hosts.reports.changes import HostChanges
-from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.server.services.runtime.dependencies import NodeDeps
-
-_HOST_COUNT_INTERVAL_SECONDS = 60.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -33,8 +29,6 @@ class ActivityServices:
     counters: CertificateEventCounter
     changes: CertificateLongPoll
     signals: UiChangeNotifier
-    reports: HostReportRegistry
-    host_records: HostChanges
     worker_runs: WorkerRunTracker
     fetches: CertificateFetchLog
     node_status: NodeStatusExchange
@@ -50,22 +44,18 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
     tasks = deps.tasks
     clock = context.clock
     progress = IssuanceStepPublisher()
-    reports = HostReportRegistry(ring, clock, deps.collections, deps.state.serials)
     worker_runs = tasks.runs
-    discovery = build_discovery_inventory(deps)
     services = ActivityServices(
         progress=progress,
         attempts=IssuanceAttemptLog(ring, progress, clock),
         counters=CertificateEventCounter(ring, state, progress, clock),
         changes=CertificateLongPoll(state, clock),
         signals=UiChangeNotifier(state, ring, context.issuer_health),
-        reports=reports,
-        host_records=HostChanges(reports=reports, on_host_removed=discovery.remove_host_observations),
         worker_runs=worker_runs,
         fetches=CertificateFetchLog(deps),
         node_status=NodeStatusExchange(ring, context.settings),
         plain_http=PlainHttpMonitor(ring, clock, context.registry),
-        discovery=discovery,
+        discovery=build_discovery_inventory(deps),
     )
 
     tasks.add_subscriptions(
@@ -73,7 +63,6 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         services.counters.subscribed,
         services.changes.subscribed,
         services.signals.subscribed,
-        reports.subscribed,
         services.fetches.subscribed,
     )
     tasks.on_every_node.add_loops(
@@ -82,14 +71,12 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         services.signals.poll_cluster_and_issuers_forever,
         worker_runs.publish_periodically,
         services.fetches.flush_forever,
-        reports.detect_offline_hosts_forever,
         services.plain_http.publish_callers_forever,
         services.node_status.sample_and_publish_forever,
     )
     tasks.on_leader.add_loops(
         partial(run_and_save_on_shutdown, ring, services.fetches.store_pending, trio.sleep_forever)
     )
-    tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, services.host_records.load_reports)
     tasks.map_cleanups += (
         services.counters.aggregate_deleted_certificates,
         services.attempts.delete_expired_attempts,

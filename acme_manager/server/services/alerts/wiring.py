@@ -20,6 +20,7 @@ from acme_manager.server.services.certificate_store.shared_names import SharedNa
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
@@ -46,6 +47,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     health: HealthServices,
     activity: ActivityServices,
     catalogue: CatalogueServices,
+    hosts: HostCatalogue,
     access: AccessServices,
     budgets: CaRateLimitBudgets,
     shared_names: SharedNameMonitor,
@@ -81,7 +83,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         deps=deps,
         context=alert_context,
         catalogue=catalogue.certificates,
-        hosts=catalogue.hosts,
+        hosts=hosts,
         shared_names=shared_names,
         tlsa=tlsa,
         endpoints=endpoints,

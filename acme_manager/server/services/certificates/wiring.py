@@ -29,6 +29,7 @@ from acme_manager.server.services.certificates.pasted_keys import PastedKeyRemov
 from acme_manager.server.services.certificates.pending_moves import PendingMoves
 from acme_manager.server.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.server.services.certificates.restoration import RestorationService
+from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
@@ -70,6 +71,7 @@ def build_certificate_services(
     audit: AuditLog,
     *,
     reports: HostReportRegistry,
+    token_binder: HostTokenBinder,
 ) -> CertificateServices:
     """Create the certificate services on top of the issuance service."""
     leader_tasks = deps.tasks.on_leader
@@ -107,7 +109,7 @@ def build_certificate_services(
         deps=deps,
         certificates=certificates,
         issuing=issuing,
-        token_binder=access.host_token_binder,
+        token_binder=token_binder,
         pending_deletions=deps.collections.open(PENDING_DELETIONS),
         pending_serial_revocations=deps.collections.open(PENDING_REVOCATIONS),
     )

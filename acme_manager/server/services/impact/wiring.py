@@ -28,7 +28,7 @@ def build_impact_analyzer(
     deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
     holders = HolderFinder(
         references=deps.references,
-        reports=activity.reports,
+        reports=host_access.reports,
         fetches=activity.fetches,
         tokens=deps.state.tokens,
         host_access=host_access,

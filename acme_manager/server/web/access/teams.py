@@ -67,7 +67,7 @@ async def show_team_page() -> Response:
         for request in await list_visible_approval_requests(viewer)
         if request.status is ApprovalStatus.APPROVED and owner in request.teams
     ]
-    host_totals = await services.catalogue.hosts.count_hosts(viewer.read_access)
+    host_totals = await services.hosts.catalogue.count_hosts(viewer.read_access)
     return await render_page_or_json(
         "teams/detail.html",
         viewer,

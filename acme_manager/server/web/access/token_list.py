@@ -204,7 +204,7 @@ def _build_token_row(token: Token, now: datetime) -> TokenRow:
         token=token,
         severity=severity,
         label=label,
-        host_count=current_services().activity.reports.count_hosts_using_token(token.id),
+        host_count=current_services().hosts.reports.count_hosts_using_token(token.id),
         offered_renewal_days=get_max_renewal_days(token) if _should_offer_renewal_extension(token, now) else 0,
     )
 

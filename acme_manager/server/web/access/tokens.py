@@ -272,7 +272,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
 async def show_limit_token_reading_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token's read access is restricted."""
     token = _get_managed_token(viewer, form)
-    hosts = current_services().host_access.list_hosts_using_token(token)
+    hosts = current_services().hosts.access.list_hosts_using_token(token)
     return await render_page("tokens/restrict.html", viewer, token=token, hosts=hosts, failure=error)
 
 

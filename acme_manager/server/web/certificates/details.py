@@ -201,7 +201,7 @@ async def _render_existing_certificate(
                 "installed": deployment.installed,
                 "use": deployment.use,
             }
-            for host_report, deployment in current_services().catalogue.hosts.list_deployments(record.id)
+            for host_report, deployment in current_services().hosts.catalogue.list_deployments(record.id)
         ]
         status = {"condition": entry.condition, "hosts": host_entries}
         from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.read_error}
@@ -217,7 +217,7 @@ async def _render_existing_certificate(
         renewal=renewal,
         challenge=describe_challenge(dns, http),
         attempts=attempt_views,
-        deployments=await current_services().catalogue.hosts.query_deployments(
+        deployments=await current_services().hosts.catalogue.query_deployments(
             record.id, offset=page.offset, limit=page.limit, after=page.after
         ),
         **_build_properties_context(viewer, entry, stored_data),

@@ -329,20 +329,20 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
         return
     viewer.require_token_manager(certificate.owner)
     services = current_services()
-    hosts = CooperativeIterator(tuple(services.activity.reports.hosts_with_certificate(certificate.id)))
-    tokens = {token.id: token async for host, _ in hosts for token in services.host_access.list_tokens_of_host(host)}
+    hosts = CooperativeIterator(tuple(services.hosts.reports.hosts_with_certificate(certificate.id)))
+    tokens = {token.id: token async for host, _ in hosts for token in services.hosts.access.list_tokens_of_host(host)}
     await revoke_tokens_with_audit([token for token_id, token in tokens.items() if token_id in selected])
 
 
 def _group_tokens_by_host(page: DeploymentPage) -> dict[str, list[HostToken]]:
-    return {host.report.host: current_services().host_access.list_valid_tokens(host) for host, _ in page.deployments}
+    return {host.report.host: current_services().hosts.access.list_valid_tokens(host) for host, _ in page.deployments}
 
 
 async def _render_certificate_removal_form(
     viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
 ) -> Response:
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
-    deployments = await current_services().catalogue.hosts.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
+    deployments = await current_services().hosts.catalogue.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
     action = ImpactAction.REVOKE if revoking else ImpactAction.DELETE
     return await render_certificate_form(

@@ -43,7 +43,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         if viewer.can_manage_tokens(certificate.owner)
         else ()
     )
-    holdings = current_services().activity.reports.list_holdings(certificate)
+    holdings = current_services().hosts.reports.list_holdings(certificate)
     return await render_certificate_form(
         "certificates/replace_key.html",
         viewer,
@@ -89,7 +89,7 @@ async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseExcepti
         plan=plan,
         plan_digest=_hash_lock_out_plan(plan),
         impact=await current_services().impact.analyze_lock_out(plan),
-        not_revoked=await current_services().host_access.list_other_requested_certificates(plan),
+        not_revoked=await current_services().hosts.access.list_other_requested_certificates(plan),
         form=form,
         failure=error,
     )
@@ -128,7 +128,7 @@ async def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:
             f"host '{host}' does not exist, or you lack permission to revoke its access: "
             "check its name and owner on the Hosts page"
         )
-    return await current_services().host_access.plan_lock_out(owner, host)
+    return await current_services().hosts.access.plan_lock_out(owner, host)
 
 
 def _hash_lock_out_plan(plan: LockOutPlan) -> str:

@@ -184,7 +184,7 @@ async def show_certificates_page() -> Response:
         page_size_options=[(size, size) for size in sorted({*PAGE_SIZES, query.limit})],
         select_all=table_query.select_all,
         all_matches_fields=all_matches_fields,
-        count_hosts=current_services().activity.reports.count_hosts_with_certificate,
+        count_hosts=current_services().hosts.reports.count_hosts_with_certificate,
         lookalikes=current_services().access.owners.find_confusable_owners() if viewer.sees_all else {},
         find_lookalike_names=lambda certificate: current_services().certificates.actions.find_confusable_names(
             certificate, viewer.read_access

@@ -34,7 +34,7 @@ async def script(code: str) -> Response:
     current_request().credentials = (code,)
     try:
         endpoint = require_https_endpoint()
-        certificate = current_services().access.host_enrollment.get_invited_certificate(
+        certificate = current_services().hosts.enrollment.get_invited_certificate(
             await find_invitation(InvitationCode.parse(code).host_id)
         )
         web_server = "none" if await is_client_only_certificate(certificate) else ""

@@ -95,7 +95,7 @@ class AddHostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
 async def show_hosts_page() -> Response:
     """Show the Hosts page, or return all matching hosts as JSON."""
     viewer = await get_current_viewer()
-    hosts = current_services().catalogue.hosts
+    hosts = current_services().hosts.catalogue
     query = _parse_host_query()
     if wants_json():
         return stream_json_list(
@@ -126,10 +126,10 @@ async def show_host_page() -> Response:
     viewer = await get_current_viewer()
     query = parse_query(HostPageQuery)
     name = query.host
-    host = current_services().catalogue.hosts.get_host(viewer.read_access, query.owner or viewer.owner, name)
+    host = current_services().hosts.catalogue.get_host(viewer.read_access, query.owner or viewer.owner, name)
     if host is None:
         raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
-    newest_agent_version = current_services().catalogue.hosts.read_newest_agent_version()
+    newest_agent_version = current_services().hosts.catalogue.read_newest_agent_version()
     return await render_page_or_json(
         "hosts/detail.html",
         viewer,
@@ -158,7 +158,7 @@ def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequ
     """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
     if not viewer.is_admin_or_auditor:
         return ()
-    tokens = current_services().access.host_enrollment.find_tokens_without_reports(current_services().activity.reports)
+    tokens = current_services().hosts.enrollment.find_tokens_without_reports(current_services().hosts.reports)
     matching = (
         token
         for token in tokens
@@ -308,10 +308,10 @@ async def _render_add_host_page(
         file_stem = get_entry_file_stem(build_agent_config_entry(certificate))
         key_file_pattern = escape(f"{AGENT_CERTIFICATE_FOLDER}{file_stem}.key")
     else:
-        installable = services.access.host_enrollment.list_installable_certificates(
+        installable = services.hosts.enrollment.list_installable_certificates(
             viewer.read_access, _MAX_CERTIFICATE_CHOICES
         )
-        key_on_host_count = services.access.host_enrollment.count_with_key_on_host(viewer.read_access)
+        key_on_host_count = services.hosts.enrollment.count_with_key_on_host(viewer.read_access)
     options = ((choice.key, _describe_certificate_choice(choice)) for choice in installable)
     return await render_page(
         "hosts/add.html",

@@ -57,5 +57,5 @@ def can_submit_host_forms(viewer: Viewer, owner: str) -> bool:
 
 def _count_enrolled_machines(host: HostStatus) -> int:
     services = current_services()
-    reports = services.activity.reports.reports_of_host(host.owner, host.name)
-    return sum(len(services.access.host_enrollment.find_host_tokens(report)) for report in reports)
+    reports = services.hosts.reports.reports_of_host(host.owner, host.name)
+    return sum(len(services.hosts.enrollment.find_host_tokens(report)) for report in reports)

@@ -168,12 +168,12 @@ def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bo
 
 async def _list_certificate_rows(viewer: Viewer) -> Sequence[CertificateRow]:
     """Return all certificates of a small installation, sorted by name so that each row keeps its place."""
-    catalogue = current_services().catalogue
+    services = current_services()
     query = CatalogueQuery(sort="domain", limit=LARGE_FROM_CERTIFICATES)
-    page = await catalogue.certificates.query_page(viewer.read_access, query)
+    page = await services.catalogue.certificates.query_page(viewer.read_access, query)
     rows = []
     for entry in page.rows:
-        deployments = await catalogue.hosts.query_deployments(entry.id)
+        deployments = await services.hosts.catalogue.query_deployments(entry.id)
         rows.append(CertificateRow(entry, deployments, list_certificate_endpoints(viewer, entry.key)))
     return rows
 
@@ -206,7 +206,7 @@ async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     services = current_services()
     if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()):
         return await _build_approval_figure(viewer)
-    totals = await services.catalogue.hosts.count_hosts(viewer.read_access)
+    totals = await services.hosts.catalogue.count_hosts(viewer.read_access)
     return KeyFigure(
         totals.by_state[HostState.ATTENTION],
         "Hosts with problems",

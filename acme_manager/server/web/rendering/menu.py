@@ -237,7 +237,7 @@ async def _count_page_items(viewer: Viewer) -> dict[str, int]:
             counts["certificates"] = services.certificates.actions.count_all()
         else:
             counts["certificates"] = services.certificates.actions.count_for_owner(viewer.owner)
-        counts["hosts"] = (await services.catalogue.hosts.count_hosts(viewer.read_access)).total
+        counts["hosts"] = (await services.hosts.catalogue.count_hosts(viewer.read_access)).total
     return counts
 
 

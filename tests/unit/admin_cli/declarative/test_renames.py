@@ -85,7 +85,7 @@ async def test_impossible_renames_are_refused_before_any_change():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: www", "owner: shop, name: a", "owner: shop, name: b"))
         installed = InstalledCertificate(name="www", issuer="test", domain="a.example")
-        site.services.activity.reports.accept_report(
+        site.services.hosts.reports.accept_report(
             "web", AgentHostReport(host="web1", version="1", certificates=(installed,))
         )
         for certificates, message in (
@@ -161,7 +161,7 @@ async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
         token = site.services.access.tokens.authenticate(created["web/a"]["token"])
         installed = InstalledCertificate(name="www", issuer="test", domain="a.example", only_installs=only_installs)
         report = AgentHostReport(host="web1", certificates=(installed,))
-        site.services.activity.reports.accept_report("web", report, sender=token.id)
+        site.services.hosts.reports.accept_report("web", report, sender=token.id)
         result = await site.run("apply", describe("owner: web, name: new, moved_from: web/www"), "--yes")
         assert ("--allow-in-use" in result.stderr) != only_installs
         assert site.list_certificates() == ["web/new" if only_installs else "web/www"]

@@ -169,7 +169,7 @@ class CertificateModel:
 
     async def enroll_host(self, certificate):
         api = self.site.api
-        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+        code, _ = await api.services.hosts.enrollment.create_enrollment_code(
             api.harness.state.certificates.get(certificate.key), InstallCommandCreator(actor="API key")
         )
         body = {"code": code.text, "host": f"host{len(self.bindings)}"}

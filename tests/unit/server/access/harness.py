@@ -254,7 +254,7 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
         services, scene = acme_server.harness.services, Scene(acme_test_server=acme_server)
         with (
             services.activity.changes.subscribed(),
-            services.activity.reports.subscribed(),
+            services.hosts.reports.subscribed(),
             services.activity.discovery.watch_shared_map(),
             services.activity.signals.subscribed(),
             services.catalogue.certificates.watch_state(),
@@ -313,11 +313,11 @@ async def _populate(scene: Scene) -> None:
     )
     scene.certificate = stored.certificate
 
-    code, _ = await services.access.host_enrollment.create_enrollment_code(
+    code, _ = await services.hosts.enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
     )
     invitation = await services.access.invitations.get_invitation(code.host_id)
-    host_token, bearer = await services.access.host_enrollment.enroll_host(invitation, HOST, None, by="the test")
+    host_token, bearer = await services.hosts.enrollment.enroll_host(invitation, HOST, None, by="the test")
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
     _report(scene, sender=host_token.id)
 
@@ -335,7 +335,7 @@ async def _populate(scene: Scene) -> None:
 
 def _report(scene: Scene, sender: str) -> None:
     installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
-    scene.services.activity.reports.accept_report(
+    scene.services.hosts.reports.accept_report(
         "shop", AgentHostReport(host=HOST, redelivers=True, certificates=(installed,)), sender=sender
     )
 
@@ -434,7 +434,7 @@ async def given_departed_host(scene: Scene) -> None:
 
 async def given_offline_host(scene: Scene) -> None:
     scene.services.clock.at += timedelta(days=8)
-    scene.services.activity.reports.mark_offline_hosts()
+    scene.services.hosts.reports.mark_offline_hosts()
 
 
 async def given_lock_out_form(scene: Scene) -> None:
@@ -468,7 +468,7 @@ async def given_legacy_token(scene: Scene) -> None:
 
 
 async def given_install_code(scene: Scene) -> None:
-    code, _ = await scene.services.access.host_enrollment.create_enrollment_code(
+    code, _ = await scene.services.hosts.enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
     )
     scene.values["code"] = code.text

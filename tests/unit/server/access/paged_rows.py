@@ -92,7 +92,7 @@ async def add_csr(scene: Scene, name: str) -> str:
 
 async def add_host(scene: Scene, name: str) -> str:
     installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
-    scene.services.activity.reports.accept_report("shop", AgentHostReport(host=name, certificates=(installed,)))
+    scene.services.hosts.reports.accept_report("shop", AgentHostReport(host=name, certificates=(installed,)))
     return name
 
 
@@ -107,12 +107,12 @@ async def add_installed_certificate(scene: Scene, name: str) -> str:
         for record in scene.harness.state.certificates.records()
     )
     report = AgentHostReport(host=HOST, certificates=installed)
-    scene.services.activity.reports.accept_report("shop", report, sender=scene.values["host_token"])
+    scene.services.hosts.reports.accept_report("shop", report, sender=scene.values["host_token"])
     return name
 
 
 async def add_enrollment(scene: Scene, _name: str) -> str:
-    code, _ = await scene.services.access.host_enrollment.create_enrollment_code(
+    code, _ = await scene.services.hosts.enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
     )
     return code.host_id
@@ -120,7 +120,7 @@ async def add_enrollment(scene: Scene, _name: str) -> str:
 
 async def add_unreported_host(scene: Scene, name: str) -> str:
     invitation = await scene.services.access.invitations.get_invitation(await add_enrollment(scene, name))
-    token, _ = await scene.services.access.host_enrollment.enroll_host(invitation, name, None, by="the test")
+    token, _ = await scene.services.hosts.enrollment.enroll_host(invitation, name, None, by="the test")
     return token.id
 
 

@@ -194,7 +194,7 @@ async def test_host_is_enrolled_listed_and_removed(tmp_path):
 
         installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
         report = AgentHostReport(host="web-2", version="0.0.1", certificates=(installed,), undone=("reload nginx",))
-        scene.services.activity.reports.accept_report("shop", report, sender=unreported["token_id"])
+        scene.services.hosts.reports.accept_report("shop", report, sender=unreported["token_id"])
         host = await admin.get("/hosts/shop/web-2")
         assert (host["status"], host["manual_steps"], host["agent_outdated"]) == ("attention", ["reload nginx"], True)
         assert host["deployments"][0]["certificate"]["id"] == scene.certificate.key

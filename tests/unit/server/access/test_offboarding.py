@@ -67,7 +67,7 @@ async def open_site(*, serve=False):
     site = Site(FirstChoice())
     async with open_acme_test_server(serve=serve, storage=site.storage) as acme_site:
         await site.connect(acme_site)
-        with site.api.services.activity.reports.subscribed():
+        with site.api.services.hosts.reports.subscribed():
             async with audited(site.api):
                 await site.prepare()
                 await site.member_creates_token()

@@ -89,7 +89,7 @@ async def open_api(
             app = build_site(services, settings or ApiLimits(), forwarder)
             with (
                 services.activity.changes.subscribed(),
-                services.activity.reports.subscribed(),
+                services.hosts.reports.subscribed(),
                 services.activity.discovery.watch_shared_map(),
                 services.activity.signals.subscribed(),
                 services.catalogue.certificates.watch_state(),

@@ -33,7 +33,7 @@ __all__ = ["api", "clock"]  # fixtures
 
 def report(api: Api, host: str, **facts: Any) -> None:
     installed = InstalledCertificate(**{"issuer": "test", "domain": SHOP, "fingerprint": SHOP, "serial": "b1", **facts})
-    api.services.activity.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
+    api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
 
 async def test_healthy_system_forecasts_no_outage_and_lists_blind_spots(api: Api) -> None:

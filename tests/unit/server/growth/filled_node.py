@@ -211,7 +211,7 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
         check=f"{name}:443",
         served=ServedCertificateProbe(ok=is_healthy, fingerprint=added.fingerprint if is_healthy else "old"),
     )
-    api.services.activity.reports.accept_report(
+    api.services.hosts.reports.accept_report(
         OWNER, AgentHostReport(host=name, certificates=(installed, shared)), sender=token_id
     )
 

@@ -101,7 +101,7 @@ async def test_install_commands_of_members_are_limited_per_team_and_hour(monkeyp
                 id="1", proof=LoginMethod.OIDC, ground="", name="a", ends=NOW, owner=owner, admin=admin
             )
             creator = InstallCommandCreator(actor="oidc a", login=login)
-            await access.host_enrollment.create_enrollment_code(stored.certificate, creator)
+            await harness.services.hosts.enrollment.create_enrollment_code(stored.certificate, creator)
 
         async def try_to_create_command():
             with suppress(RateLimited):

@@ -189,7 +189,7 @@ async def _plant(api: Api, things: OwnerData) -> None:
     harness.state.publish_renewal_state(failing.id.key, _renewal(failing, mark))
     for key, attempts in _attempts(things, failing):
         harness.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
-    services.activity.reports.accept_report(owner, _report(things, failing.name))
+    services.hosts.reports.accept_report(owner, _report(things, failing.name))
     stranger = DiscoveryReportItem(
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
     )

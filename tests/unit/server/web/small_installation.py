@@ -18,6 +18,6 @@ async def fill_small_installation(api: Api) -> None:
     api.harness.state.publish_certificate(certificate("old.example", "default", issuer="test", age=91))
     served = ServedCertificateProbe(ok=True, fingerprint=issued.fingerprint)
     installed = InstalledCertificate(issuer="test", domain="www.example", fingerprint=issued.fingerprint, served=served)
-    api.services.activity.reports.accept_report("default", AgentHostReport(host="web1", certificates=(installed,)))
+    api.services.hosts.reports.accept_report("default", AgentHostReport(host="web1", certificates=(installed,)))
     endpoint = MonitoredEndpoint(owner="default", host="partner.example", port=443, agent="web1")
     await api.services.endpoints.store.save("default", [endpoint])

@@ -22,10 +22,10 @@ def add_sample_data(api: Api) -> None:
     ):
         api.harness.state.publish_certificate(one)
     installed = InstalledCertificate(issuer="le", domain="wiki.staging.example", fingerprint="x")
-    api.services.activity.reports.accept_report(
+    api.services.hosts.reports.accept_report(
         "alice", AgentHostReport(host="lb-7", version="1", certificates=(installed,))
     )
-    api.services.activity.reports.accept_report("bob", AgentHostReport(host="backup-3", version="1", certificates=()))
+    api.services.hosts.reports.accept_report("bob", AgentHostReport(host="backup-3", version="1", certificates=()))
     api.token(Scope.READ, username="alice", purpose="Ben, deployment")
 
 

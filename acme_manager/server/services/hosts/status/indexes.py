@@ -27,7 +27,7 @@ class HostIndexes:
     """The host indexes of this node. Each is built at its first use."""
 
     def __init__(self, evaluator: HostEvaluator, settings: Settings) -> None:
-        self._evaluator = evaluator
+        self.evaluator = evaluator
         self._settings = settings
         self._config = settings.config
         self._indexes: dict[CertificateAccessFilter, HostIndex] = {}  # the least recently used first
@@ -49,7 +49,7 @@ class HostIndexes:
         index = self._indexes.pop(access, None)
         is_new = index is None
         if index is None:
-            index = HostIndex(self._evaluator, access)
+            index = HostIndex(self.evaluator, access)
         self._indexes[access] = index
         if unavailable_issuers is not None:
             index.set_unavailable_issuers(unavailable_issuers)
@@ -69,20 +69,20 @@ class HostIndexes:
 
     async def update_expired_unmanaged(self, monitor: DiscoveredExpiryMonitor) -> None:
         """Mark the hosts that serve a discovered certificate which has expired, and is not ignored."""
-        unix_now = self._evaluator.clock.now().timestamp()
+        unix_now = self.evaluator.clock.now().timestamp()
         expiring = await monitor.find_expiring(ALL_CERTIFICATES)
         expired = {
             (normalize_serial(entry.about.serial), datetime.fromtimestamp(entry.about.ends, UTC))
             async for entry in CooperativeIterator(expiring.entries)
             if entry.about.ends <= unix_now
         }
-        if expired != self._evaluator.expired_unmanaged:
-            self._evaluator.expired_unmanaged.clear()
-            self._evaluator.expired_unmanaged.update(expired)
+        if expired != self.evaluator.expired_unmanaged:
+            self.evaluator.expired_unmanaged.clear()
+            self.evaluator.expired_unmanaged.update(expired)
             self._invalidate(Input.EXPIRED_UNMANAGED)
 
     async def _refresh(self, index: HostIndex) -> None:
-        self._evaluator.reports.mark_offline_hosts()
+        self.evaluator.reports.mark_offline_hosts()
         if self._settings.config is not self._config:
             self._config = self._settings.config
             self._invalidate(Input.RENEWAL_POLICY)
@@ -98,7 +98,7 @@ class HostIndexes:
                 del self._indexes[access]
 
     def _on_certificate_changed(self, key: str) -> None:
-        self._invalidate_hosts(key, self._evaluator.reports.host_keys_with_certificate(key))
+        self._invalidate_hosts(key, self.evaluator.reports.host_keys_with_certificate(key))
         self._invalidate(Input.OTHER_OWNERS_CERTIFICATE, remove_owner_from_key(key))
 
     def _on_host_changed(self, key: str) -> None:

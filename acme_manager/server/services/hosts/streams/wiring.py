@@ -6,6 +6,7 @@ from prometheus_client import Gauge
 
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.streams.disconnects import DisconnectDetector
 from acme_manager.server.services.hosts.streams.presence import HostPresence
@@ -18,17 +19,18 @@ def build_agent_streams(
     deps: NodeDeps,
     activity: ActivityServices,
     access: AccessServices,
+    reports: HostReportRegistry,
     hosts: HostCatalogue,
     isolation: IsolationMonitor,
 ) -> AgentStreams:
     """Create the service that generates the event streams of agents."""
     streams = AgentStreams(
-        presence=HostPresence(deps.ring, activity.reports),
+        presence=HostPresence(deps.ring, reports),
         deps=deps,
         changes=activity.changes,
         tokens=access.tokens,
         freshness=access.freshness,
-        reports=activity.reports,
+        reports=reports,
         hosts=hosts,
         isolation=isolation,
     )
@@ -42,7 +44,7 @@ def build_agent_streams(
     detector = DisconnectDetector(
         ring=deps.ring,
         presence=streams.presence,
-        reports=activity.reports,
+        reports=reports,
         clock=deps.clock,
     )
     deps.tasks.on_leader.add_loops(detector.check_forever)

@@ -48,7 +48,7 @@ async def test_import_that_breaks_a_host_needs_allow_in_use_and_can_be_undone(tm
         original = await cli.json("certificate import --owner web shop.pem")
         installed = InstalledCertificate(name="shop", issuer="imported", domain="shop.example.com", fingerprint="f")
         report = AgentHostReport(host="web9", certificates=(installed,))
-        cli.scene.services.activity.reports.accept_report("web", report, sender="")
+        cli.scene.services.hosts.reports.accept_report("web", report, sender="")
 
         command = "certificate import --owner web --name shop"
         effect = "The new certificate is not valid for shop.example.com"
@@ -69,7 +69,7 @@ async def test_lock_out_does_not_promise_to_revoke_an_imported_certificate(tmp_p
         await cli.run("certificate import --owner web --name shop shop.pem")
         installed = InstalledCertificate(name="shop", issuer="imported", domain="shop.example.com", fingerprint="f")
         report = AgentHostReport(host="web9", certificates=(installed,))
-        cli.scene.services.activity.reports.accept_report("web", report, sender="")
+        cli.scene.services.hosts.reports.accept_report("web", report, sender="")
 
         assert "revoke the imported certificate web/shop" in await cli.text("host lock-out web9 --dry-run")
         page = await cli.scene.send(Principal.ADMINISTRATOR, "GET", "/ui/host-lock-out?owner=web&host=web9", "", None)

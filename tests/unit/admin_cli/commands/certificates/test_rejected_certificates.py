@@ -40,7 +40,7 @@ def build_current_installation(cli, name):
 
 def report_current_version(cli, host):
     report = AgentHostReport(host=host, certificates=(build_current_installation(cli, "mx"),))
-    cli.scene.services.activity.reports.accept_report("shop", report)
+    cli.scene.services.hosts.reports.accept_report("shop", report)
 
 
 async def show(cli):
@@ -144,7 +144,7 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
         await cli.run(REQUEST.replace("mx", "www"))
         outdated = attrs.evolve(build_current_installation(cli, "www"), served=ServedCertificateProbe(serial="abc"))
         report = AgentHostReport(host="mx1", certificates=(build_current_installation(cli, "mx"), outdated))
-        cli.scene.services.activity.reports.accept_report("shop", report)
+        cli.scene.services.hosts.reports.accept_report("shop", report)
         await cli.run("certificate renew shop/mx")
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         assert "Revoked: mx. Not revoked, but outdated or not served: www." in await cli.text("status", expect=4)
@@ -163,7 +163,7 @@ async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affe
             served = ServedCertificateProbe(serial=old_serial, not_after=format_rfc3339(expires_at))
             current = build_current_installation(cli, "mx")
             installed = attrs.evolve(current, served=served, installed_at=format_rfc3339(now))
-            services.activity.reports.accept_report("shop", AgentHostReport(host="mx1", certificates=(installed,)))
+            services.hosts.reports.accept_report("shop", AgentHostReport(host="mx1", certificates=(installed,)))
             collector = services.alerts.collector
             (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
             return alert

@@ -16,7 +16,7 @@ LOST_NAME = "api.shop.example"
 def report_newer_version(cli: Cli) -> None:
     installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint="f", extra_names=LOST_NAME)
     report = AgentHostReport(host="web9", certificates=(installed,))
-    cli.scene.services.activity.reports.accept_report("shop", report, sender="")
+    cli.scene.services.hosts.reports.accept_report("shop", report, sender="")
 
 
 async def test_dry_run_changes_nothing():

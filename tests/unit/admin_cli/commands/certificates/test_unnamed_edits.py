@@ -207,5 +207,5 @@ async def test_move_to_another_ca_is_only_a_possible_outage():
         stored = site.find()
         installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=stored.fingerprint)
         report = AgentHostReport(host="web1", certificates=(installed,))
-        site.api.services.activity.reports.accept_report(stored.owner, report)
+        site.api.services.hosts.reports.accept_report(stored.owner, report)
         assert "Possible outage" in await site.run(f"certificate update {DOMAIN} --new-issuer second --dry-run")

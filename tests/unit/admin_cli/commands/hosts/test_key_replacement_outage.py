@@ -31,7 +31,7 @@ async def deploy(cli):
 
 
 def set_connection(cli, disconnected_at=0):
-    reports = cli.scene.services.activity.reports
+    reports = cli.scene.services.hosts.reports
     reports.publish_report(
         replace(reports.all_reports()["shop/mx1"], keeps_stream=True, disconnected_at=disconnected_at)
     )

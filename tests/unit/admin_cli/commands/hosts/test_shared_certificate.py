@@ -72,9 +72,7 @@ async def test_page_and_show_count_the_hosts_that_serve_a_renewal():
                 fingerprint=certificate["fingerprint"],
                 served=ServedCertificateProbe(ok=True),
             )
-            cli.scene.services.activity.reports.accept_report(
-                "web", AgentHostReport(host=host, certificates=(installed,))
-            )
+            cli.scene.services.hosts.reports.accept_report("web", AgentHostReport(host=host, certificates=(installed,)))
 
         first = await cli.json(f"{REQUEST} shared.example.com --name shared")
         assert "online host" not in await cli.text("certificate show web/shared")

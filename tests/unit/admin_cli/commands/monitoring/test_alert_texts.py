@@ -42,7 +42,7 @@ async def test_alert_about_a_deleted_certificate_prints_the_restore_command() ->
             fingerprint=certificate.fingerprint,
             served=ServedCertificateProbe(ok=True),
         )
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=(installed,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web", certificates=(installed,)))
         output = (await run_cli("status", environ=environ)).stdout
         assert "Restore: acme-manager certificate restore alice/test/gone.test\n" in output
 

@@ -29,7 +29,7 @@ def report(cli, host, **probes):
         installed.append(
             InstalledCertificate(name=name, fingerprint=current.fingerprint, serial=current.serial, served=probe)
         )
-    services.activity.reports.accept_report("shop", AgentHostReport(host=host, certificates=tuple(installed)))
+    services.hosts.reports.accept_report("shop", AgentHostReport(host=host, certificates=tuple(installed)))
 
 
 async def has_removal_alert(cli):

@@ -103,7 +103,7 @@ async def test_report_replaces_the_entry_that_the_token_no_longer_covers(change)
             await create_certificate(api, OWN)
             await update_token(api, token, installs=["own"])
         await send(api, token, "POST", "/certificate/report", {"host": "web1", "certificates": [{"name": "own"}]})
-        (host,) = api.services.activity.reports.reports_of_host("alice", "web1")
+        (host,) = api.services.hosts.reports.reports_of_host("alice", "web1")
         assert [installed.name for installed in host.report.certificates] == ["own"]
 
 
@@ -276,7 +276,7 @@ async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_r
     async with open_api() as api:
 
         def list_hosts(name):
-            return set(api.services.activity.reports.host_keys_with_certificate(f"alice/{name}"))
+            return set(api.services.hosts.reports.host_keys_with_certificate(f"alice/{name}"))
 
         certificate = await create_certificate(api, SHARED)
         token = await add_host(api, "bound", certificate, only_installs=True, installs=["shared"])

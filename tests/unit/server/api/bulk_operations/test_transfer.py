@@ -96,7 +96,7 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
         await api.services.certificates.actions.request(ALICE, certificate_params())
         if case == "a host":
             installed = InstalledCertificate(issuer="test", domain="example.com")
-            api.services.activity.reports.accept_report(
+            api.services.hosts.reports.accept_report(
                 "alice", AgentHostReport(host="web1", version="1", certificates=(installed,))
             )
         elif case == "an ACME client":

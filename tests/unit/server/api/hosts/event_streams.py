@@ -80,6 +80,6 @@ async def open_node(scheme="http"):
         open_api(clock=VirtualClock()) as api,
         network.listen((NODE_HOST, API_PORT), partial(call_asgi_app, serve)),
         client,
-        run_in_background(api.services.agent_streams.presence.publish_forever) as nursery,
+        run_in_background(api.services.hosts.streams.presence.publish_forever) as nursery,
     ):
         yield Node(api, network, client, nursery)

@@ -136,7 +136,7 @@ async def test_follower_does_not_store_report() -> None:
         api.harness.state.loaded.set()
         response = await api.client.post(REPORT, json=body(), headers=api.token() | {"X-Acme-Manager-Hop": "b"})
         assert response.status_code == 503
-        assert api.services.activity.reports.online_host_counts() == {}
+        assert api.services.hosts.reports.online_host_counts() == {}
 
 
 def test_route_name_is_reserved_for_new_certificates() -> None:

@@ -18,11 +18,11 @@ DISCONNECTED = ("attention", True, [get_runbook_entry("disconnected").format_tit
 def run_detector(node):
     services = node.api.services
     deps = node.api.harness.base
-    presence = services.agent_streams.presence
+    presence = services.hosts.streams.presence
     detector = DisconnectDetector(
         ring=deps.ring,
         presence=presence,
-        reports=services.activity.reports,
+        reports=services.hosts.reports,
         clock=deps.clock,
     )
     return run_in_background(detector.check_forever)

@@ -27,7 +27,7 @@ async def create_enrollment_code(api: Api, domain: str = "example.com") -> str:
     (certificate,) = [
         candidate for _, candidate in api.harness.state.certificates.items() if candidate.domain == domain
     ]
-    code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+    code, _ = await api.services.hosts.enrollment.create_enrollment_code(
         certificate, InstallCommandCreator(actor="API key")
     )
     return code.text
@@ -162,7 +162,7 @@ async def test_requesting_token_is_bound_unless_other_hosts_use_the_token(patter
         params = TokenParams(username="alice", scope=(Scope.READ, Scope.CREATE, Scope.UPDATE), domains=(pattern,))
         token, bearer = await tokens.create_token(params)
         for host in hosts:
-            api.services.activity.reports.accept_report("alice", AgentHostReport(host=host), sender=token.id)
+            api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host), sender=token.id)
         await join(api, await create_enrollment_code(api), bearer=bearer)
         updated = tokens.get_token(token.id)
         if len(hosts) > 1:
@@ -187,9 +187,7 @@ async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key()
         await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         own = api.services.certificates.actions.get_metadata(metadata.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
-            await api.services.access.host_enrollment.create_enrollment_code(
-                own, InstallCommandCreator(actor="API key")
-            )
+            await api.services.hosts.enrollment.create_enrollment_code(own, InstallCommandCreator(actor="API key"))
 
 
 async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
@@ -235,7 +233,7 @@ async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> 
             assert await list_visible_domains(api, enrollment["token"]) == set()
             await api.harness.certificates.request(ALICE, certificate_params(san=san))
             assert await list_visible_domains(api, enrollment["token"]) == reached
-            await api.services.access.host_token_binder.bind_legacy_tokens()
+            await api.services.hosts.token_binder.bind_legacy_tokens()
             assert await list_visible_domains(api, enrollment["token"]) == reached
 
 
@@ -290,7 +288,7 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         "purpose": "host web-1",
     }
     async with open_api() as api:
-        at = api.services.access.host_token_binder
+        at = api.services.hosts.token_binder
         await api.harness.storage.put("tokens/alice/t-1", record, expected=0)
         api.harness.state.tokens.publish("t-1", token_from_json("t-1", record))
         bearer = encode_bearer_token("t-1", "s")

@@ -80,7 +80,7 @@ async def test_shutdown_ends_streams_and_spreads_the_reconnects(other_nodes, sec
     monkeypatch.setattr("acme_manager.server.services.hosts.streams.streams._RECONNECTS_PER_SECOND_AND_NODE", 1)
     async with open_node() as node:
         set_members(node.api, monkeypatch, *range(other_nodes))
-        node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
+        node.nursery.start_soon(node.api.services.hosts.streams.monitor_node_forever)
         headers = node.api.token()
         streams = [await node.open_stream(headers) for _ in range(10)]
         await trio.sleep(50)
@@ -109,7 +109,7 @@ async def test_streams_are_limited_and_leave_room_for_other_requests(monkeypatch
 
 async def test_joining_node_ends_only_the_streams_whose_agents_can_learn_its_address(monkeypatch, autojump_clock):
     async with open_node("https") as node:
-        node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
+        node.nursery.start_soon(node.api.services.hosts.streams.monitor_node_forever)
         headers = node.api.token()
         set_members(node.api, monkeypatch, 1, 2)
         informed = await node.open_stream(headers)
@@ -135,7 +135,7 @@ async def test_host_is_connected_only_through_a_token_with_which_it_has_reported
     async with open_node() as node:
         headers = node.api.token()
         (await node.client.post("/api/v1/certificate/report", json={"host": "web"}, headers=headers)).raise_for_status()
-        presence = node.api.services.agent_streams.presence
+        presence = node.api.services.hosts.streams.presence
         await node.open_stream(node.api.token(Scope.READ), host="web")
         await trio.sleep(60)
         assert not presence.build_connected_check()("alice/web")

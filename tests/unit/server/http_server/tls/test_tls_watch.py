@@ -95,7 +95,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         assert "The server still accepts requests without TLS" in await get_alert_titles(api.harness)
         with (
             api.harness.services.catalogue.certificates.watch_state(),
-            api.harness.services.activity.reports.subscribed(),
+            api.harness.services.hosts.reports.subscribed(),
         ):
             needs = api.harness.services.alerts.collector
             assert await compute_notified_alerts(needs, None) == {}, "people are at it"

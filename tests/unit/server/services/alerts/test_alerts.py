@@ -36,7 +36,7 @@ async def alert_titles(harness: Harness, owner: str = "") -> Mapping[str, str]:
 
 async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             assert await alert_titles(harness) == {}
             for name in ("a.shop.test", "b.shop.test", "c.other.test"):
                 await failing(harness, name)
@@ -55,7 +55,7 @@ async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
 async def test_revoked_certificate_is_reported_as_revoked_while_its_renewal_fails() -> None:
     revocation = AriRenewalWindow(start=NOW, end=NOW, revoked=True)
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             await failing(harness, "a.shop.test", ari=revocation, cause="credentials")
             await failing(harness, "b.shop.test", cause="credentials")
             await failing(harness, "c.other.test", ari=revocation, cause="ca_unavailable", cure="another_ca")
@@ -68,7 +68,7 @@ async def test_revoked_certificate_is_reported_as_revoked_while_its_renewal_fail
 
 async def test_only_expired_certificates_are_reported_as_expired() -> None:
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             for name in ("a.shop.test", "b.shop.test", "c.shop.test"):
                 await failing(harness, name)
             first = harness.state.certificates.records()[0]
@@ -79,7 +79,7 @@ async def test_only_expired_certificates_are_reported_as_expired() -> None:
 
 async def test_notification_about_expired_certificates_begins_with_a_noun() -> None:
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             for name, beginning in (("a.shop.test", "a.shop.test has"), ("b.shop.test", "2 certificates have")):
                 stored = await harness.certificates.request(ALICE, certificate_params(domain=name))
                 harness.state.publish_certificate(
@@ -91,7 +91,7 @@ async def test_notification_about_expired_certificates_begins_with_a_noun() -> N
 
 async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             await failing(harness, "a.shop.test", error="no host a.shop.test", cause="challenge")
             await failing(harness, "b.shop.test", error="no host b.shop.test", cause="challenge")
             await failing(harness, "c.other.test", error="no host c.other.test", cause="challenge")
@@ -106,7 +106,7 @@ async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
 async def test_stalled_ca_is_notified_although_its_health_check_passes():
     stalled = {"cause": "ca_unavailable", "runbook_key": "CA stalled", "cure": "another_ca", "failures": 3}
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             await failing(harness, "a.test", error="the CA is still validating the names", **stalled)
             (alert,) = (await compute_notified_alerts(harness.services.alerts.collector, None)).values()
             assert "`fallback`" in alert.detail
@@ -115,7 +115,7 @@ async def test_stalled_ca_is_notified_although_its_health_check_passes():
 
 async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
     async with open_harness() as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             await failing(harness, "a.test", error="down", cause="ca_unavailable", cure="another_ca", failures=9)
             assert await alert_titles(harness) == {}
             harness.issuer_health.record_check("test", IssuerUnavailable("down"))
@@ -130,7 +130,7 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
 async def test_expiring_token_raises_no_alert_once_replaced() -> None:
     async with open_harness() as harness:
         await harness.services.activity.fetches.flush()  # a new installation, which has lost no token uses
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             harness.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
             assert await alert_titles(harness) == {"token old": "A token of alice expires on 29 Nov 2026"}
@@ -145,7 +145,7 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
     async with open_harness(clock=clock) as harness:
         await harness.services.activity.fetches.flush()  # a new installation, which has lost no token uses
         services, ends = harness.services, [format_go_time(NOW + timedelta(days=days)) for days in (5, 50)]
-        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
             for name, end, made in zip("ab", ends, (90, 40), strict=True):
                 at = to_unix_milliseconds(NOW - timedelta(days=made))
                 harness.state.tokens.put(name, attrs.evolve(ALICE, id=name, expires=end, updated_at=at))
@@ -165,7 +165,7 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
 async def test_forgotten_paused_bulk_operation_raises_an_alert() -> None:
     clock = MovableClock()
     async with open_harness(clock=clock) as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             await harness.certificates.request(ALICE, certificate_params())
             await harness.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(all=True), "somebody")
             await harness.operations.change_state("1", BulkOperationState.PAUSED)

@@ -67,7 +67,7 @@ def publish(
 
 def report(api: Api, host: str, probe: ServedCertificateProbe, *undone: str, fingerprint: str = "a1") -> None:
     installed = InstalledCertificate(issuer="test", domain=SHOP, fingerprint=fingerprint, served=probe)
-    api.services.activity.reports.accept_report(
+    api.services.hosts.reports.accept_report(
         "alice", AgentHostReport(host=host, certificates=(installed,), undone=undone)
     )
 

@@ -31,7 +31,7 @@ def crl(lifetime=14 * DAY, *, since=NOW, issuer="test", **fields):
 
 
 def report(api, *crls, host="gate", **options):
-    api.services.activity.reports.accept_report("alice", AgentHostReport(host=host, crls=crls), **options)
+    api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host, crls=crls), **options)
 
 
 async def crl_alerts(api, owner=None):
@@ -103,13 +103,13 @@ async def test_agents_with_limited_tokens_on_one_host_keep_each_others_crls(api)
         return False
 
     def reported_issuers():
-        [host] = api.services.activity.reports.reports_of_host("alice", "gate")
+        [host] = api.services.hosts.reports.reports_of_host("alice", "gate")
         return [crl.issuer for crl in decode_host_report(host.key, encode_host_report(host)).report.crls]
 
     with_certificate = AgentHostReport(host="gate", certificates=(InstalledCertificate(name="web"),))
-    api.services.activity.reports.accept_report("alice", with_certificate, can_see=lambda _: True, sender="web")
+    api.services.hosts.reports.accept_report("alice", with_certificate, can_see=lambda _: True, sender="web")
     report(api, crl(), can_see=sees_nothing, sender="proxy")
-    api.services.activity.reports.accept_report("alice", with_certificate, can_see=lambda _: True, sender="web")
+    api.services.hosts.reports.accept_report("alice", with_certificate, can_see=lambda _: True, sender="web")
     assert reported_issuers() == ["test"]
     report(api, can_see=sees_nothing, sender="proxy")
     assert reported_issuers() == []

@@ -114,7 +114,7 @@ class Fleet:
             )
             if site.has_host:
                 report = AgentHostReport(host=f"host.{site.domain}", certificates=(installed,))
-                self.api.services.activity.reports.accept_report(site.owner, report)
+                self.api.services.hosts.reports.accept_report(site.owner, report)
 
     def set_ca_down(self, is_down: bool) -> None:
         self.is_ca_down = is_down
@@ -437,7 +437,7 @@ async def test_rate_limit_puts_every_late_certificate_at_risk_and_is_notified() 
 
 async def test_disconnected_host_and_due_manual_renewal_are_risks() -> None:
     async with open_fleet() as fleet:
-        reports = fleet.api.services.activity.reports
+        reports = fleet.api.services.hosts.reports
         host = reports.all_reports()["alice/host.a.example"]
         reports.publish_report(replace(host, disconnected_at=to_unix_milliseconds(fleet.clock.at)))
         for domain, age in (("due.example", 80), ("new.example", 1)):
@@ -512,7 +512,7 @@ async def test_certificate_served_without_its_intermediate_is_an_outage_until_th
                 issuer="test", domain=site.domain, serial=site.serial, fingerprint=site.serial, served=probe
             )
             report = AgentHostReport(host="web", certificates=(installed,))
-            fleet.api.services.activity.reports.accept_report(site.owner, report)
+            fleet.api.services.hosts.reports.accept_report(site.owner, report)
             assert [row["domain"] for row in await fleet.read("/api/v1/certificates?health=outage")] == outages
             await check_each_outage_has_a_critical_alert(fleet, site.owner)
 

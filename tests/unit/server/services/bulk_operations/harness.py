@@ -64,7 +64,7 @@ def make_runner(harness, renewals, registry) -> BulkOperationRunner:
         open_orders=harness.issuing.open_orders,
         renewals=renewals,
         revocation_queue=BulkRevocationQueue(deps=harness.base, lifecycle=harness.services.certificates),
-        reports=harness.services.activity.reports,
+        reports=harness.services.hosts.reports,
         progress_gauge=BulkOperationRunner.register_progress_gauge(registry),
     )
 

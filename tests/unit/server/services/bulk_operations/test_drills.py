@@ -48,7 +48,7 @@ def send_report(operating: Operating, certificate: Certificate, host: str) -> No
         fingerprint=certificate.fingerprint,
         served=ServedCertificateProbe(ok=True, at=at),
     )
-    operating.renewing.harness.services.activity.reports.accept_report(
+    operating.renewing.harness.services.hosts.reports.accept_report(
         "alice", AgentHostReport(host=host, certificates=(seen,))
     )
 
@@ -61,7 +61,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
     """
     async with open_operating(**options) as operating, trio.open_nursery() as nursery:
         harness = operating.renewing.harness
-        with harness.services.activity.reports.subscribed():
+        with harness.services.hosts.reports.subscribed():
             made = await operating.make(HOSTS)
             for certificate in made:
                 send_report(operating, certificate, f"web-{certificate.domain[0]}")

@@ -68,7 +68,7 @@ def other_store(harness: Harness) -> CertificateStore:
         harness.state,
         "certificates",
         with_others,
-        harness.services.access.host_token_binder.update_bindings,
+        harness.services.hosts.token_binder.update_bindings,
         harness.removal.revocations.archiver.archive_before_reuse,
     )
 

@@ -109,7 +109,7 @@ async def mail_server(**harness):
         installed = InstalledCertificate(
             issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"
         )
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="mx1", certificates=(installed,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="mx1", certificates=(installed,)))
         dns.asked.clear()
         yield MailServer(api, dns, certificate.id)
 

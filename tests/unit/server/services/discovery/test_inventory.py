@@ -173,10 +173,10 @@ async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (harness, seen, _):
         for host, leaf in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
             await seen.record_submission("alice", build_report(f"agent on {host}", (leaf, f"{host}:443")))
-        with harness.services.activity.reports.subscribed():
-            harness.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
-            await harness.services.activity.host_records.remove_hosts(
-                harness.services.activity.reports.reports_of_host("alice", "web1")
+        with harness.services.hosts.reports.subscribed():
+            harness.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1"))
+            await harness.services.hosts.changes.remove_hosts(
+                harness.services.hosts.reports.reports_of_host("alice", "web1")
             )
         assert [*await states(seen)] == ["b"]
 
@@ -251,7 +251,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
                 if "discovered" in alert.title
             ]
 
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
             clock.at += timedelta(days=1)
             assert await titles() == []

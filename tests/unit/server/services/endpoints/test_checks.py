@@ -472,7 +472,7 @@ async def test_outdated_host_explains_only_its_own_endpoint(host: str, alert_cou
         served = ServedCertificateProbe(ok=True, serial=old.serial)
         installed = InstalledCertificate(name="shop", fingerprint=old.fingerprint, served=served)
         report = AgentHostReport(host=host, certificates=(installed,))
-        monitor.api.services.activity.reports.accept_report("alice", report)
+        monitor.api.services.hosts.reports.accept_report("alice", report)
         assert len(await monitor.list_notified_alerts()) == alert_count
 
 

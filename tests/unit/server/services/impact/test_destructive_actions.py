@@ -199,7 +199,7 @@ async def move_certificate(route, body, site):
 
 
 async def delete_team(site):
-    enrollment = site.harness.services.access.host_enrollment
+    enrollment = site.harness.services.hosts.enrollment
     certificate = site.harness.state.certificates.get("alice/www")
     await enrollment.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
     (command,) = await enrollment.commands.list_open_commands()
@@ -250,7 +250,7 @@ async def open_installation(seed):
         use_memory_dns(deps)
         test_issuer = ConfiguredIssuer(deps.context.settings.issuers["test"], server.harness.ca)  # with HTTP-01
         deps.issuers.replace_all({"test": test_issuer})
-        with server.harness.services.activity.reports.subscribed():
+        with server.harness.services.hosts.reports.subscribed():
             site = Installation(server, random.Random(seed))
             await site.populate()
             yield site
@@ -350,7 +350,7 @@ async def test_lock_out_spares_an_unrelated_certificate_with_the_id_of_a_bound_c
         if is_replaced:
             await api.client.delete("/api/v1/certificate/www?owner=alice", headers=ADMIN)
             await api.harness.certificates.request(ALICE, certificate_params(name="www", domain="other.example"))
-        plan = await api.services.host_access.plan_lock_out("alice", "web")
+        plan = await api.services.hosts.access.plan_lock_out("alice", "web")
     assert [(used.certificate.ref, used.is_deleted) for used in plan.certificates] == [(bound.ref, is_replaced)]
 
 

@@ -48,7 +48,7 @@ class Buyer:
     def install_on_host(self, host: str) -> None:
         installed = InstalledCertificate(name="shop", issuer="imported", domain=NAMES["domain"], fingerprint="f")
         report = AgentHostReport(host=host, certificates=(installed,))
-        self.api.services.activity.reports.accept_report("alice", report, sender="")
+        self.api.services.hosts.reports.accept_report("alice", report, sender="")
 
     async def fetch(self):
         return await self.send("GET", "certificate/shop")

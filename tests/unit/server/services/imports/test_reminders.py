@@ -106,7 +106,7 @@ async def test_leaked_key_on_an_outdated_host_is_critical_despite_a_silence(reas
             )
             fields = {field: current[field] for field in ("name", "issuer", "domain", "serial", "fingerprint")}
             report = AgentHostReport(host="web-1", certificates=(InstalledCertificate(**fields, served=probe),))
-            services.activity.reports.accept_report("alice", report)
+            services.hosts.reports.accept_report("alice", report)
             await buyer.send("GET", "alerts")  # fills the caches that the worker must invalidate
             await services.certificates.leaked_versions.run_once()
             services.clock.at += timedelta(minutes=1)

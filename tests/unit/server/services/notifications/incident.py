@@ -52,7 +52,7 @@ def start_incident(site: Site) -> None:
         AgentHostReport(host="web2", certificates=(outdated, deleted), undone=("shop: reload failed",)),
         AgentHostReport(host="web3", certificates=(unverified,)),
     ):
-        site.api.services.activity.reports.accept_report("alice", report)
+        site.api.services.hosts.reports.accept_report("alice", report)
     site.clock.at += timedelta(minutes=70)
 
 

@@ -87,7 +87,7 @@ async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypa
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
     async with open_harness(clock=clock) as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
             for fingerprint, titles in (
                 ("before", ["web-1 serves an old certificate"]),
@@ -96,7 +96,7 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
                 has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
                 for _ in range(6):
                     clock.at += timedelta(hours=1)
-                    harness.services.activity.reports.accept_report(
+                    harness.services.hosts.reports.accept_report(
                         "alice", AgentHostReport(host="web-1", certificates=(has,))
                     )
                     await make_dispatcher(harness, noted.append).send_due_notifications()  # each time another one
@@ -206,11 +206,11 @@ async def test_dismissed_host_is_not_reported_as_resolved() -> None:
         has = InstalledCertificate(
             issuer=certificate.issuer, domain=certificate.domain, fingerprint=certificate.fingerprint
         )
-        services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+        services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
         now.clock.at += timedelta(days=8)
-        services.activity.reports.mark_offline_hosts()
+        services.hosts.reports.mark_offline_hosts()
         assert await now.after(node) == ["web-1 stopped reporting"]
-        services.activity.reports.remove_host("alice/web-1")
+        services.hosts.reports.remove_host("alice/web-1")
         await node.send_due_notifications()
         assert await now.after(node, minutes=16) == ["Dismissed: web-1 stopped reporting"]
 

@@ -44,7 +44,7 @@ async def install(site, domain, **fields):
 async def report(site, *certificates, undone=(), host="web"):
     """Send a host's report, and return the owner's notifications after the grace period."""
     host_report = AgentHostReport(host=host, certificates=certificates, undone=undone)
-    site.api.services.activity.reports.accept_report("alice", host_report)
+    site.api.services.hosts.reports.accept_report("alice", host_report)
     await site.dispatch(minutes=70)
     return [message for receiver, message in site.sent if receiver == "alice"]
 
@@ -90,7 +90,7 @@ async def test_request_counts_the_groups_that_it_does_not_read_and_receivers_get
     async with open_site(monkeypatch) as site:
         for number in range(15):
             host_report = AgentHostReport(host=f"web{number}", undone=(f"step {number} failed",))
-            site.api.services.activity.reports.accept_report("alice", host_report)
+            site.api.services.hosts.reports.accept_report("alice", host_report)
         titles = [alert["title"] for alert in await site.call("GET", "alerts", "alice")]
         assert len(titles) == 11
         assert "5 more alerts about hosts" in titles
@@ -119,7 +119,7 @@ async def test_agents_get_five_minutes_to_replace_an_expired_certificate(monkeyp
         publish_certificate(site, "alice", "shop.test", 90)
         for host, certificates in (("web1", (shop, blog)), ("web2", (shop,))):
             host_report = AgentHostReport(host=host, certificates=certificates)
-            site.api.services.activity.reports.accept_report("alice", host_report)
+            site.api.services.hosts.reports.accept_report("alice", host_report)
         assert [(alert["severity"], alert["title"]) for alert in await site.call("GET", "alerts?q=web", "alice")] == [
             ("critical", "Expired or revoked certificates are still in use on web1, web2"),
             ("warning", "web1 serves an old certificate"),
@@ -179,7 +179,7 @@ async def test_outage_that_format_28_has_recorded_is_not_repeated(name, key, par
 @pytest.mark.parametrize("has_earlier_alert", [False, True])
 async def test_agents_get_five_minutes_to_replace_a_revoked_certificate(has_earlier_alert, monkeypatch):
     async with open_site(monkeypatch) as site:
-        reports = site.api.services.activity.reports
+        reports = site.api.services.hosts.reports
         publish_certificate(site, "alice", "shop.test", 90)
         if has_earlier_alert:
             blog = await install(site, "blog.test", served=OUTAGES["expired"])

@@ -201,13 +201,13 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
                 expiry = format_rfc3339(clock.at + timedelta(hours=expires_in_hours))
                 served = ServedCertificateProbe(ok=True, serial=f"{expires_in_hours:x}", not_after=expiry)
                 deleted = InstalledCertificate(issuer="test", domain="a.example", served=served)
-                services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=(deleted,)))
+                services.hosts.reports.accept_report("alice", AgentHostReport(host="web", certificates=(deleted,)))
             for _ in range(hours):
                 clock.at += timedelta(hours=1)
                 await dispatcher.send_due_notifications()
             return [title for title, _ in box.posts]
 
-        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
             assert await dispatch_after(2, expires_in_hours=27) == []
             (title,) = await dispatch_after(3)  # within a day of the outage
             assert "a.example" in title
@@ -244,14 +244,14 @@ async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
             await services.receivers.save_receiver("hook", lambda _: attrs.evolve(hook, paused=paused))
             served = ServedCertificateProbe(ok=True, serial="a", not_after=format_rfc3339(clock.at + timedelta(days=3)))
             deleted = (InstalledCertificate(issuer="test", domain="a.example", served=served),) if has_alert else ()
-            services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=deleted))
+            services.hosts.reports.accept_report("alice", AgentHostReport(host="web", certificates=deleted))
             box.posts.clear()
             for _ in range(3):
                 clock.at += timedelta(minutes=20)
                 await dispatcher.send_due_notifications()
             return [title for title, _ in box.posts]
 
-        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
             assert await dispatch(paused=True, has_alert=True) == []
             (title,) = await dispatch(paused=False, has_alert=True)
             assert "a.example" in title

@@ -124,7 +124,7 @@ async def test_silence_of_a_host_group_covers_each_host_until_another_host_fails
 
         def report(number: int) -> None:
             host_report = AgentHostReport(host=f"web{number}", certificates=(installed,), undone=("restart haproxy",))
-            site.api.services.activity.reports.accept_report("alice", host_report)
+            site.api.services.hosts.reports.accept_report("alice", host_report)
 
         for number in range(12):
             report(number)

@@ -106,9 +106,7 @@ async def test_renewal_without_parameters_succeeds_and_returns_its_impact():
         await user.send("POST", "certificate", 201, name="shop", issuer="test", domain="example.com")
         assert "impact" not in await user.send("POST", "certificate/renew", name="shop")
         installed = InstalledCertificate(name="shop", fingerprint="lost", extra_names="api.example.com")
-        user.api.services.activity.reports.accept_report(
-            "alice", AgentHostReport(host="web1", certificates=(installed,))
-        )
+        user.api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(installed,)))
         impact = (await user.send("POST", "certificate/renew", name="shop"))["impact"]
         assert "On hosts: web1. Possible outage: immediately." in impact["summary"]
         (host,) = impact["dependents"]

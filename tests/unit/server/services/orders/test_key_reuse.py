@@ -65,7 +65,7 @@ async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
         first = await certificates.request(ALICE, certificate_params())
         api.harness.state.tokens.put(ALICE.id, ALICE)
         installed = InstalledCertificate(issuer="test", domain="example.com", fingerprint="a" * 64, keep_key=True)
-        api.services.activity.reports.accept_report(
+        api.services.hosts.reports.accept_report(
             "alice", AgentHostReport(host="mx1", certificates=(installed,)), sender=ALICE.id
         )
         assert (await certificates.renew(first.certificate.id, "test")).private_key == first.private_key

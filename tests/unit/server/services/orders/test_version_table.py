@@ -105,9 +105,7 @@ class Ways:
             )
         elif fault == "name in use":
             installed = InstalledCertificate(name="shop", fingerprint="lost", extra_names="api.example.com")
-            self.services.activity.reports.accept_report(
-                "alice", AgentHostReport(host="web1", certificates=(installed,))
-            )
+            self.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(installed,)))
         elif fault in CHOSEN_CA:
             url = STAGING_URL if fault == "staging CA" else "https://other.test/dir"
             for issuer in ("test", "second"):
@@ -196,7 +194,7 @@ async def yields_version(way, fault, issuer_type):
         ways = Ways(operating)
         for issuer in ("test", "second"):
             reconfigure(ways.harness, issuer, type=issuer_type, role="servers", fallback=())
-        with ways.services.activity.reports.subscribed():
+        with ways.services.hosts.reports.subscribed():
             await ways.prepare(way)
             before = ways.current.serial if ways.current else None
             orders_before = len(ca.placed)

@@ -66,7 +66,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
             ca.windows[certificate.serial] = RenewalInfo(
                 start=now + timedelta(days=1), end=now + timedelta(days=2), ask_again=6 * HOUR
             )
-        with harness.services.catalogue.certificates.watch_state(), harness.services.activity.reports.subscribed():
+        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
             async with run_in_background(renewing.run, partial(run_dispatcher, renewing, notifications)):
                 await trio.sleep(15 * 60)
                 assert [notification.title for notification in notifications] == [

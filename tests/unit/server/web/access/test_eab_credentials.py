@@ -102,7 +102,7 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
 async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
     async with open_acme_test_server() as acme_site:
         services, state = acme_site.harness.services, acme_site.harness.state
-        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
             token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
             client = acme_site.client()
             await client.register(await acme_site.eab(token))

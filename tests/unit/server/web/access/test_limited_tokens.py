@@ -129,7 +129,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                 told = {name: value for name, value in response.headers.items() if name.lower() not in own}
                 answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
-        api.services.activity.reports.remove_host(f"alice/{NOTHING['host']}")
+        api.services.hosts.reports.remove_host(f"alice/{NOTHING['host']}")
         await api.harness.base.collections.flush()
         after = snapshot(api)
         changed = {key for key in before | after if before.get(key) != after.get(key)}
@@ -266,7 +266,7 @@ async def test_host_reports_are_limited_to_covered_certificates() -> None:
         report = {"host": "web1", "certificates": installed}
         response = await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
         assert response.status_code == 204
-        assert set(api.services.activity.reports.reported_certificate_keys()) == {"alice/test/one.example"}
+        assert set(api.services.hosts.reports.reported_certificate_keys()) == {"alice/test/one.example"}
 
 
 async def test_hidden_lookalikes_are_not_named() -> None:

@@ -79,7 +79,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         for path in ("/api/v1/issuers", "/api/v1/audit", "/ui/cluster", "/ui/dns", "/ui/hosts", "/certificates"):
             assert (await client.get(path, headers=headers)).status_code == 403, path
         report = await client.post("/api/v1/certificate/report", json={"host": "made-up"}, headers=headers)
-        assert (report.status_code, api.services.activity.reports.all_reports()) == (403, {})
+        assert (report.status_code, api.services.hosts.reports.all_reports()) == (403, {})
 
         login = await submit(Browser(api), "login", secret=headers["Authorization"].removeprefix("Bearer "))
         assert "only the scope 'report'" in login.text

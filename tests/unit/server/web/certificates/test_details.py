@@ -276,11 +276,11 @@ async def test_page_shows_host_reports_and_fetches() -> None:
         api.harness.state.publish_certificate(CERTIFICATE)
         served = ServedCertificateProbe(ok=False, why="shows another one")
         old = InstalledCertificate(name="web", fingerprint="another", check="web-1:443", served=served)
-        api.services.activity.reports.accept_report(
+        api.services.hosts.reports.accept_report(
             "alice", AgentHostReport(host="web-1", version="9.9", certificates=(old,))
         )
         busy = attrs.evolve(old, served=None, unseen="it answered 421")
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="mail-1", certificates=(busy,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="mail-1", certificates=(busy,)))
         api.services.activity.fetches.record_fetch(
             CERTIFICATE.id, by="token t1", address="192.0.2.9", user_agent="curl/8 x"
         )
@@ -312,7 +312,7 @@ async def test_other_certificate_of_acme_client_is_not_outdated() -> None:
         api.harness.state.publish_certificate(replace(CERTIFICATE, acme_account="certbot", others=f"a1:1:{until}"))
         served = ServedCertificateProbe(ok=False, why="shows another one", serial="a1")
         theirs = InstalledCertificate(name="web", fingerprint="another", serial="a1", check="web-1:443", served=served)
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(theirs,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(theirs,)))
         text = (
             (await (await administrator(api)).get("certificate?owner=alice&name=web&tab=deployments")).id("hosts").text
         )
@@ -380,7 +380,7 @@ async def test_deployments_are_paginated_also_with_a_url_without_tab():
         api.harness.state.publish_certificate(CERTIFICATE)
         installed = (InstalledCertificate(name="web", fingerprint=CERTIFICATE.fingerprint),)
         for number in range(51):
-            api.services.activity.reports.accept_report(
+            api.services.hosts.reports.accept_report(
                 "alice", AgentHostReport(host=f"web-{number:02}", certificates=installed)
             )
         admin = await administrator(api)

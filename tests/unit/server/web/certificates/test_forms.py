@@ -149,9 +149,9 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
             check="www:443",
             served=ServedCertificateProbe(ok=True),
         )
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(served,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(served,)))
         old = attrs.evolve(served, fingerprint="AA", served=None)
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
         alice = await owner(api)
         page = await alice.get(f"certificate-revoke?{EXAMPLE_QUERY}")
         assert "On hosts: web1 (www:443), web2 (www:443). First outage: immediately." in page.id("impact").text

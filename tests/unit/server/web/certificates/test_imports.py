@@ -96,7 +96,7 @@ async def test_lock_out_cancels_only_the_pending_csr_of_the_host(is_installed):
             await buyer.get_csr()
             installed = (InstalledCertificate(name="shop", issuer="imported", domain=NAMES["domain"], fingerprint="f"),)
         report = AgentHostReport(host="web1", certificates=installed)
-        buyer.api.services.activity.reports.accept_report("alice", report, sender="t-alice-create")
+        buyer.api.services.hosts.reports.accept_report("alice", report, sender="t-alice-create")
         page = await (await administrator(buyer.api)).get("host-lock-out?owner=alice&host=web1")
         assert "These CSRs are canceled" in page.text
 

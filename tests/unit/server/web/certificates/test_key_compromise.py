@@ -193,7 +193,7 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
             (BulkOperationKind.REVOKE, ("alice/test/own.example",)),
             (BulkOperationKind.REPLACE, ("alice/test/shared.example",)),
         }
-        assert api.services.activity.reports.reports_of_host("alice", "mail") == []
+        assert api.services.hosts.reports.reports_of_host("alice", "mail") == []
         succeeded = {entry["action"] for entry in await entries(api) if entry.get("status", 500) < 400}
         assert {"host.lock_out", "token.revoke"} <= succeeded
 

@@ -15,7 +15,7 @@ async def test_confirmation_applies_only_to_the_impact_that_was_shown():
         installed = InstalledCertificate(
             name="shop", issuer="test", domain="example.com", fingerprint="f", extra_names="api.example.com"
         )
-        api.services.activity.reports.accept_report(
+        api.services.hosts.reports.accept_report(
             "alice", AgentHostReport(host="web9", certificates=(installed,)), sender=""
         )
         browser = await owner(api)

@@ -259,7 +259,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
                 ok=False, serial="0a", not_after=(NOW + timedelta(days=days_left)).isoformat()
             )
             installed = InstalledCertificate(issuer="test", domain=record.domain, fingerprint="old", served=probe)
-            api.services.activity.reports.accept_report(
+            api.services.hosts.reports.accept_report(
                 "alice", AgentHostReport(host=record.domain, certificates=(installed,))
             )
         admin = await administrator(api)

@@ -13,12 +13,10 @@ async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = Tr
     """Enroll a machine, fetch its certificate, and send its report."""
     (found,) = [
         record
-        for record in api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 9)
+        for record in api.services.hosts.enrollment.list_installable_certificates(ALL_CERTIFICATES, 9)
         if record.domain == domain
     ]
-    code, _ = await api.services.access.host_enrollment.create_enrollment_code(
-        found, InstallCommandCreator(actor="API key")
-    )
+    code, _ = await api.services.hosts.enrollment.create_enrollment_code(found, InstallCommandCreator(actor="API key"))
     joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": host})
     headers = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
     await api.client.get(f"/api/v1/certificate/test/{domain}", headers=headers)

@@ -101,7 +101,7 @@ async def test_hosts_page_marks_outdated_agents_and_shows_the_command(monkeypatc
     monkeypatch.setattr(AgentPackageRepository, "get_upgrade_version", lambda _self: OFFERED)
     async with open_api() as api:
         for host, version in {"behind": "1.9.0", "current": OFFERED, "ahead": "2.0.0", "unknown": ""}.items():
-            api.services.activity.reports.accept_report("alice", AgentHostReport(host=host, version=version))
+            api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host, version=version))
         admin = await administrator(api)
         page = await admin.get("hosts")
         (marked,) = (row.text for row in page.id("host-list").all("tr") if "Outdated agent" in row.text)

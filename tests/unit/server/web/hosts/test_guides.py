@@ -144,7 +144,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
         assert "proxy_ssl_certificate_key" in recipes
         assert "listen 443" not in recipes
-        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+        code, _ = await api.services.hosts.enrollment.create_enrollment_code(
             certificate, InstallCommandCreator(actor="API key")
         )
         assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)

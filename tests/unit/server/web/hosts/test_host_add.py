@@ -140,8 +140,8 @@ async def test_install_command_pins_server_key_without_proxy_and_requires_tls() 
         await api.harness.certificates.request(ALICE, certificate_params())
         tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
         assert tls.identity
-        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
-            api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)[0],
+        code, _ = await api.services.hosts.enrollment.create_enrollment_code(
+            api.services.hosts.enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)[0],
             InstallCommandCreator(actor="API key"),
         )
         for scheme, headers, text in (
@@ -161,7 +161,7 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         await api.harness.certificates.request(ALICE, certificate_params())
-        (installable,) = api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
+        (installable,) = api.services.hosts.enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
 
         def reports(
             host: str, served: ServedCertificateProbe | None, fingerprint: str = installable.fingerprint
@@ -169,11 +169,11 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
             installed = InstalledCertificate(
                 issuer="test", domain="example.com", fingerprint=fingerprint, check="a:443", served=served
             )
-            api.services.activity.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
+            api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
         page, _ = await page_with_install_command(api)
         assert "No hosts yet" in page.id("setup-progress").text
-        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+        code, _ = await api.services.hosts.enrollment.create_enrollment_code(
             installable, InstallCommandCreator(actor="API key")
         )
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
@@ -193,7 +193,7 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         assert "good last seen 3 days ago: installed · serving on :443 If the status" in arrivals
         assert "old last seen 3 days ago: outdated, fetching" in arrivals
         clock.at += timedelta(days=5)
-        api.services.activity.reports.mark_offline_hosts()
+        api.services.hosts.reports.mark_offline_hosts()
         arrivals = (await (await administrator(api)).get(PAGE)).id("setup-progress").text
         assert ("new" in arrivals, "serving" in arrivals) == (True, False)
 

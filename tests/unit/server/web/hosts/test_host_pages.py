@@ -17,7 +17,7 @@ async def test_hosts_and_deployments_have_pages_with_problems_first() -> None:
         for number in range(52):
             fingerprint = "old" if number == 51 else shared.fingerprint
             installed = InstalledCertificate(issuer="test", domain=shared.domain, fingerprint=fingerprint)
-            api.services.activity.reports.accept_report(
+            api.services.hosts.reports.accept_report(
                 "alice", AgentHostReport(host=f"n{number:02}", certificates=(installed,))
             )
         admin = await administrator(api)

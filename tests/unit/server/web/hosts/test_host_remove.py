@@ -83,7 +83,7 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
         host = await enroll_machine(api, "example.com", "web-1", reports=False)
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1"))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1"))
         admin = await administrator(api)
         page = await admin.get("hosts")
         assert not page.root.all(id="unreported-machines")
@@ -96,8 +96,8 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.harness.certificates.request(ALICE, certificate_params())
-        (installable,) = api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
-        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+        (installable,) = api.services.hosts.enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
+        code, _ = await api.services.hosts.enrollment.create_enrollment_code(
             installable, InstallCommandCreator(actor="API key")
         )
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})

@@ -22,7 +22,7 @@ from tests.unit.server.web.browser import Browser, Form, Page, administrator, ow
 
 
 def report(api: Api, owner_name: str, host: str, *installed: InstalledCertificate) -> None:
-    api.services.activity.reports.accept_report(
+    api.services.hosts.reports.accept_report(
         owner_name, AgentHostReport(host=host, version="1.2.3", certificates=installed)
     )
 
@@ -105,7 +105,7 @@ async def test_page_shows_unmanaged_certificates_of_services() -> None:
         other = UnmanagedCertificate(
             names="<old>.example", serial="1f", not_after="2026-12-27T00:00:00Z", service="nginx, port 4430"
         )
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web1", foreign=(other,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1", foreign=(other,)))
         page = await open_host_page(await administrator(api), "web1")
         assert page.id("unmanaged").one("tbody").text == "<old>.example nginx, port 4430 in 32 days"
 
@@ -120,19 +120,19 @@ async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
             installed_certificate("a.example"),
             installed_certificate("b.example"),
         )
-        take = api.services.activity.reports.accept_report
+        take = api.services.hosts.reports.accept_report
         take("alice", AgentHostReport(host="two", certificates=agents[:1]), can_see=agents[0].__eq__)
         clock.at += timedelta(days=8)
-        api.services.activity.reports.mark_offline_hosts()
+        api.services.hosts.reports.mark_offline_hosts()
         take("alice", AgentHostReport(host="two", certificates=agents[1:]), can_see=agents[1].__eq__)
         report(api, "alice", "web-3")
         reader = await (await owner(api, Scope.READ)).get("hosts")
         assert list(rows(reader)) == ["two", "web-0", "web-1", "web-2", "web-3"]
         assert not reader.has_form("hosts-dismiss")
         alice = await owner(api, Scope.UPDATE)
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-4"), sender="revoked")
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-4"), sender="revoked")
         assert (await alice.get("hosts?q=web-4")).has_form("hosts-dismiss")
-        api.services.activity.reports.remove_host("alice/web-4")
+        api.services.hosts.reports.remove_host("alice/web-4")
         assert not (await alice.get("hosts?q=web-3")).id("host-list").all("form", action="hosts-dismiss")
         form = Form.read((await alice.get("hosts?q=web-1")).id("host-list").one("form", action="hosts-dismiss"))
         refused = await alice.submit(form, host="web-3")  # the host that still reports
@@ -165,7 +165,7 @@ async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
             fw = AgentHostReport(
                 host="fw", redelivers=True, certificates=(attrs.evolve(old, served=ServedCertificateProbe(why=reason)),)
             )
-            api.services.activity.reports.accept_report("alice", fw)
+            api.services.hosts.reports.accept_report("alice", fw)
             if reason == "refused":
                 assert not (await (await owner(api, Scope.READ)).get("hosts")).has_form("hosts-redeliver")
                 alice = await owner(api, Scope.UPDATE)

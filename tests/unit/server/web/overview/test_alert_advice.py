@@ -277,13 +277,13 @@ async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> No
         }.items():
             with case(use):
                 undone = ("a.example: nobody lists it",) if use == "undone" else ()
-                api.services.activity.reports.accept_report(
+                api.services.hosts.reports.accept_report(
                     "alice", AgentHostReport(host="web-1", certificates=(installed,), undone=undone)
                 )
                 (home,) = (await view.admin.json()).json["troubles"]
                 assert "web-1" in home["title"]
                 assert home["detail"].endswith(get_runbook_entry(use).alert_advice)
-                api.services.activity.reports.accept_report(
+                api.services.hosts.reports.accept_report(
                     "alice", AgentHostReport(host="web-1", certificates=(current,))
                 )
                 assert (await view.admin.json()).json["troubles"] == []

@@ -76,7 +76,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
                     issuer=one.issuer, domain=one.domain, name=one.name, fingerprint=one.fingerprint
                 )
                 shows = attrs.evolve(shows, served=ServedCertificateProbe(ok=True))
-                api.services.activity.reports.accept_report(
+                api.services.hosts.reports.accept_report(
                     one.owner, AgentHostReport(host=f"of-{one.domain}", certificates=(shows,))
                 )
             page = await admin.get()
@@ -98,7 +98,7 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
         state.publish_renewal_state("alice/test/failing.example", failure)
         probe = ServedCertificateProbe(ok=False, serial="0a", not_after=format_rfc3339(NOW - timedelta(days=1)))
         installed = InstalledCertificate(issuer="test", domain="undeployed.example", fingerprint="old", served=probe)
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=(installed,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=(installed,)))
         alice = await owner(api)
 
         async def list_names(link: str) -> set[str]:
@@ -135,7 +135,7 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
         has = InstalledCertificate(
             issuer=known.issuer, domain=known.domain, fingerprint=known.fingerprint, served=served
         )
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
         admin = await administrator(api)
         await api.services.certificates.deletion.delete(known.id, revoke=False)
         page = await admin.get()
@@ -164,7 +164,7 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
             has = InstalledCertificate(
                 issuer="test", domain="example.com", fingerprint="of certbot", served=served, listed=True
             )
-            api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+            api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
             page = await admin.get()
             assert len(page.id("alerts").all("li")) == alert_count, page.id("alerts").text
             assert ("Outage expected in 13 days" in page.text) == bool(alert_count)
@@ -187,7 +187,7 @@ async def test_outage_banner_names_the_failing_site(error: str) -> None:
             fingerprint=issued.fingerprint,
             served=ServedCertificateProbe(why=error),
         )
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="vm", certificates=(installed,)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="vm", certificates=(installed,)))
         page = await (await administrator(api)).get()
         assert "Clients get TLS errors for old.test on vm" in page.id("status").text
         assert "vm serves a wrong certificate" in page.id("alerts").text
@@ -303,7 +303,7 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
         for name in names:
             api.harness.state.publish_certificate(certificate(name, issuer="test"))
         old = [InstalledCertificate(issuer="test", domain=name, fingerprint="before") for name in names]
-        api.services.activity.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
         page = await (await administrator(api)).get()
         assert status_title(page).startswith("Outage expected in ")
         assert "UTC, a.example on lb-1 will expire" in page.id("status").text

@@ -29,7 +29,7 @@ async def press(admin: Browser, text: str) -> None:
 
 def report_host(api: Api, probe: ServedCertificateProbe | None) -> None:
     installed = InstalledCertificate(issuer="test", domain=certificate_params().domain, fingerprint="a", served=probe)
-    api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,)))
+    api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,)))
 
 
 async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> None:

@@ -24,7 +24,7 @@ async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_t
     async with open_api() as api:
         for name, username in (("a", "alice"), ("b", "alice"), ("c", "bob")):
             api.harness.state.publish_certificate(certificate(f"{name}.example", username, issuer="test"))
-            api.services.activity.reports.accept_report(username, AgentHostReport(host=name))
+            api.services.hosts.reports.accept_report(username, AgentHostReport(host=name))
         admin = await administrator(api)
         bob = await owner(api, username="bob")
         restricted = await owner(api, domains=("a.example",), limits_reading=True)

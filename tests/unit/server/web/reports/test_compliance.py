@@ -51,7 +51,7 @@ async def create_sample_certificates(api: Api) -> None:
         )
         for number, certificate in enumerate(issued_record[:3])
     ]
-    api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
+    api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
 
 
 def read_counts(page: Page, card: str) -> Mapping[str, str]:
@@ -121,7 +121,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
             assert len((await browser.json(link["href"])).json) == int(link.text), link["href"]
 
         clock.at += timedelta(days=8)  # the state of an offline host is unknown
-        api.services.activity.reports.mark_offline_hosts()
+        api.services.hosts.reports.mark_offline_hosts()
         assert (await api.services.compliance.build_report()).automation["renewed"] == 5
 
 

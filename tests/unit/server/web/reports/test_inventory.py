@@ -22,7 +22,7 @@ CERTIFICATES = (
 def publish_certificates(api: Api, *certificates: Certificate) -> None:
     for record in certificates:
         api.harness.state.publish_certificate(record)
-    api.services.activity.reports.accept_report(
+    api.services.hosts.reports.accept_report(
         "alice", AgentHostReport(host="web-1", certificates=(installed("a.example"),))
     )
 

@@ -1,0 +1,113 @@
+"""Builds the host services and registers their background tasks.
+
+Orders and the impact analysis need the reports and tokens of hosts, while a host's status needs the renewal plans.
+Those parts therefore have their own functions, and `build_host_services` comes last.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import attrs
+
+from acme_manager.common.build import AgentPackageRepository
+from acme_manager.server.services.access.wiring import AccessServices
+from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
+from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.reports.changes import HostChanges
+from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
+from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
+from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
+from acme_manager.server.services.hosts.status.indexes import HostIndexes
+from acme_manager.server.services.hosts.streams.streams import AgentStreams
+from acme_manager.server.services.hosts.streams.wiring import build_agent_streams
+from acme_manager.server.services.node_checks.isolation import IsolationMonitor
+from acme_manager.server.services.renewal.plans import RenewalPlanner
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_HOST_COUNT_INTERVAL_SECONDS = 60.0
+_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
+_UNMANAGED_CHECK_INTERVAL_SECONDS = 60.0
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostServices:
+    """The services for hosts that run the agent."""
+
+    reports: HostReportRegistry
+    changes: HostChanges
+    enrollment: HostEnrollment
+    token_binder: HostTokenBinder
+    access: HostAccessInspector
+    catalogue: HostCatalogue
+    streams: AgentStreams
+
+
+def build_host_reports(deps: NodeDeps) -> HostReportRegistry:
+    """Build the registry of host reports, which also detects offline hosts."""
+    reports = HostReportRegistry(deps.ring, deps.clock, deps.collections, deps.state.serials)
+    deps.tasks.add_subscriptions(reports.subscribed)
+    deps.tasks.on_every_node.add_loops(reports.detect_offline_hosts_forever)
+    return reports
+
+
+def build_host_token_binder(deps: NodeDeps, access: AccessServices, audit: AuditLog) -> HostTokenBinder:
+    """Build the service that binds the tokens of hosts to their certificates."""
+    binder = HostTokenBinder(deps=deps, tokens=access.tokens, audit=audit)
+    deps.tasks.on_leader.add_periodic_worker(
+        _TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", binder.bind_legacy_tokens
+    )
+    return binder
+
+
+def build_host_enrollment(deps: NodeDeps, access: AccessServices) -> HostEnrollment:
+    """Build the service that exchanges enrollment codes for tokens."""
+    return HostEnrollment(
+        invitations=access.invitations, commands=access.install_commands, tokens=access.tokens, state=deps.state
+    )
+
+
+def build_host_indexes(deps: NodeDeps, reports: HostReportRegistry, plans: RenewalPlanner) -> HostIndexes:
+    """Build the indexes that keep the status of each host current."""
+    evaluator = HostEvaluator(state=deps.state, reports=reports, plans=plans, clock=deps.clock)
+    indexes = HostIndexes(evaluator, deps.context.settings)
+    deps.tasks.on_every_node.add_loops(indexes.run_refresh_loop)
+    return indexes
+
+
+def build_host_services(
+    deps: NodeDeps,
+    activity: ActivityServices,
+    access: AccessServices,
+    *,
+    inspector: HostAccessInspector,
+    token_binder: HostTokenBinder,
+    indexes: HostIndexes,
+    discovered_expiry: DiscoveredExpiryMonitor,
+    isolation: IsolationMonitor,
+) -> HostServices:
+    """Build the remaining host services, and bundle them with the parts that were built earlier."""
+    tasks = deps.tasks
+    reports = inspector.reports
+    changes = HostChanges(reports=reports, on_host_removed=activity.discovery.remove_host_observations)
+    tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, changes.load_reports)
+    unmanaged_check = tasks.on_every_node.make_periodic_loop(
+        _UNMANAGED_CHECK_INTERVAL_SECONDS,
+        "unmanaged certificates on hosts",
+        partial(indexes.update_expired_unmanaged, discovered_expiry),
+    )
+    tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(unmanaged_check))
+    packages = AgentPackageRepository(deps.context.flags.agent_packages)
+    catalogue = HostCatalogue(indexes.evaluator, indexes, packages.get_upgrade_version)
+    return HostServices(
+        reports=reports,
+        changes=changes,
+        enrollment=inspector.enrollment,
+        token_binder=token_binder,
+        access=inspector,
+        catalogue=catalogue,
+        streams=build_agent_streams(deps, activity, access, reports, catalogue, isolation),
+    )
