@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.manual import blocks
 from scripts.packages import check_glibc, check_programs, check_restore, images
 from scripts.packages.release import print_build_step
 from scripts.packages.system import SUITES, DebianContainer, Failed, boot_container
+from scripts.support.markdown_pages import blocks
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"

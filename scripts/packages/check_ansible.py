@@ -21,7 +21,6 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from scripts.manual import blocks
 from scripts.packages import collection, release
 from scripts.packages.lab import ca
 from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_handshake, require_no_failed_request
@@ -46,6 +45,7 @@ from scripts.packages.lab.processes import (
 )
 from scripts.packages.lab.steps import locate_release_file, run_check
 from scripts.packages.system import SUITES, Failed
+from scripts.support.markdown_pages import blocks
 
 _COMMITS = {"earlier": "7dfa86b3", "current": "HEAD"}
 _NODES = [Machine(f"node{number}", f"10.99.0.1{number}", SUITES[number % 2]) for number in range(1, 4)]

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from scripts.manual import blocks
 from scripts.packages.lab import ca
 from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_request
 from scripts.packages.lab.processes import (
@@ -20,6 +19,7 @@ from scripts.packages.lab.processes import (
     wait_until,
 )
 from scripts.packages.lab.steps import locate_release_file, run_check
+from scripts.support.markdown_pages import blocks
 
 DOMAIN = "www.example.com"
 _PAGE = "docs/installation/docker.md"

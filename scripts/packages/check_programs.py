@@ -9,8 +9,8 @@ from pathlib import Path
 
 import yaml
 
-from scripts.manual import blocks
 from scripts.packages.system import DebianContainer
+from scripts.support.markdown_pages import blocks
 
 START = Path(__file__).with_name("start_programs.py")
 INCLUDED = "bind9,bind9-dnsutils,openssh-client,openssh-server"

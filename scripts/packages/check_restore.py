@@ -14,9 +14,9 @@ from typing import Any
 
 import attrs
 
-from scripts.manual import blocks
 from scripts.packages import images
 from scripts.packages.system import DebianContainer, Failed, boot_container
+from scripts.support.markdown_pages import blocks
 
 _BACKUP_PAGE = "docs/operations/backup.md"
 _RECOVERY_PAGE = "docs/operations/disaster-recovery.md"

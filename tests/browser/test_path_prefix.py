@@ -6,7 +6,7 @@ import re
 
 from playwright.sync_api import expect
 
-from scripts import manual_site
+from scripts.support import website
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import PASSWORD, PREFIX, Stage
 from tests.browser.pages import ISSUED_HEADING, at_provider
@@ -35,7 +35,7 @@ def test_ui_works_below_a_path_prefix_on_any_node(new_person: NewPerson, stage: 
 
 def test_help_opens_the_manual_and_its_search_works(new_person: NewPerson, stage: Stage) -> None:
     """A `BrowserUser` also fails the test on a request to another host, and on a violation of the security policy."""
-    manual_site.build()
+    website.build()
     person = new_person(stage.below)
     page = person.page
     person.go("login")

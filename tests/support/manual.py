@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import trio
 
-from scripts.manual import Block, blocks
+from scripts.support.markdown_pages import Block, blocks
 from tests.support.preloaded_script import preloaded
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 

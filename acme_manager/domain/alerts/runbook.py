@@ -1,7 +1,7 @@
 """The runbook: what to do about each kind of alert or failure. The entries are in runbook.toml.
 
 Code that raises an error or an alert only says what is wrong. Error pages, `/ready`, the web UI and notifications add
-the advice from here, and scripts/manuals generates docs/operations/alert-runbooks.md and config/alerts.yml from the
+the advice from here, and scripts/generate generates docs/operations/alert-runbooks.md and config/alerts.yml from the
 same entries.
 """
 

@@ -21,7 +21,7 @@ from acme_manager.domain.certificates.certificate import (
     encode_quoted_text,
     stored_certificate_to_json,
 )
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import CERTIFICATES, openbao
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.manual import blocks
 from scripts.packages.system import DebianContainer
+from scripts.support.markdown_pages import blocks
 from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, wait_for_shell_condition
 
 PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")

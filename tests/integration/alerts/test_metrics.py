@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.util.clock import SystemClock
-from scripts import metrics_reference
+from scripts.generators import metrics_reference
 from tests.integration.site import eventually, open_site
 
 ROOT = Path(__file__).parents[3]
@@ -215,7 +215,7 @@ def test_metric_types_and_labels_match_the_snapshot(scraped: Scrape) -> None:
 
 def test_metrics_reference_is_up_to_date(scraped: Scrape) -> None:
     page = (ROOT / metrics_reference.PAGE).read_text(encoding="utf-8")
-    assert page == metrics_reference.render_metrics_page(scraped.text), "run scripts/manuals"
+    assert page == metrics_reference.render_metrics_page(scraped.text), "run scripts/generate"
 
 
 def _listed() -> Iterator[list[str]]:

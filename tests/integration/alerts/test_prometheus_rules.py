@@ -8,7 +8,7 @@ from pathlib import Path
 import yaml
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from scripts.runbook import load_rule_groups
+from scripts.generators.runbook import load_rule_groups
 
 ROOT = Path(__file__).parents[3]
 CASES = ROOT / "tests/data/alerts_test.yml"

@@ -22,7 +22,7 @@ import trio
 import yaml
 
 from acme_manager.domain.alerts.runbook import RunbookEntry, get_runbook_entry
-from scripts import manual_site
+from scripts.support import website
 from tests.integration.site import Site, case, eventually, open_site
 from tests.support.agent import agent_of
 from tests.support.cluster import open_cluster
@@ -196,7 +196,7 @@ async def check_runbook_url(client):
     """Follow the link that the Prometheus alert rules build from a node's metrics."""
     metrics = (await client.get("/metrics")).text
     url = re.search(r'^acme_manager_manual_info\{url="(.+)"\}', metrics, re.MULTILINE)
-    await trio.to_thread.run_sync(manual_site.build)
+    await trio.to_thread.run_sync(website.build)
     page = await client.get(f"{url[1]}/operations/alert-runbooks.html")
     assert f'id="{get_runbook_entry("storage").anchor}"' in page.text
 

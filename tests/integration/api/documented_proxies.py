@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from acme_manager.common.config.model import Flags
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.nginx import nginx
 from tests.support.servers.reverse_proxies import apache, caddy_proxy, haproxy

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Program
 
 BASE = """

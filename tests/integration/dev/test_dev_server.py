@@ -14,7 +14,7 @@ import httpx
 import trio
 
 from acme_manager.common.ports.issuance import IssuanceStep
-from scripts.manual import pages
+from scripts.support.markdown_pages import pages
 from tests.integration.dev.processes import until_gone
 from tests.integration.dev.server import READY, SERVER, TIMEOUT_SECONDS, dev_server
 from tests.integration.site import case

@@ -12,7 +12,7 @@ from acme_manager.common.config import dotenv
 from acme_manager.common.config.model import CommonConfig, Config, DnsZone, Flags, VaultConfig
 from acme_manager.common.errors import ConfigInvalid, DnsFailed, InvalidRequest
 from acme_manager.server.cli.dns_commands import check_provider, parse_provider_and_domain
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.integration.dns.servers import config as dns_config
 from tests.integration.dns.servers import environ
 from tests.support.servers.bind import bind

@@ -17,7 +17,7 @@ import yaml
 
 from acme_manager.agent.run import OK
 from acme_manager.domain.certificates.chain import describe_chain
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.integration.site import case, eventually
 from tests.support.admin_cli import run_cli
 from tests.support.agent import agent_of

@@ -19,7 +19,7 @@ from acme import challenges, client, messages
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from acme_manager.domain.certificates.keys import key_to_pem
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.data.go_guide import GUIDE_CONFIG, GUIDE_POLICY
 from tests.integration.site import ZONES, csr_for, eventually, leaf
 from tests.integration.storage.roles import set_policy

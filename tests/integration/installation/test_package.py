@@ -12,9 +12,9 @@ from pathlib import Path
 import trio
 
 from acme_manager import __version__
-from scripts import manual_site
 from scripts.packages import images, wheels
 from scripts.packages.builder import DEBIAN, SERVER, PackageBuilder
+from scripts.support import website
 from tests.integration.dns.shipped import write_program
 from tests.integration.site import names, nothing_left, open_site
 
@@ -48,7 +48,7 @@ def copy_build_context(context: Path) -> None:
 
     shutil.copytree(ROOT, context, symlinks=True, ignore=ignore)
     # The build reuses this website only if the context has exactly the same sources for it.
-    shutil.copytree(manual_site.build(), context / manual_site.OUTPUT.relative_to(ROOT))
+    shutil.copytree(website.build(), context / website.OUTPUT.relative_to(ROOT))
 
 
 def install(folder: Path) -> Path:

@@ -37,7 +37,7 @@ from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
 from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.server.services.private_ca.records import PrivateCaRecords
-from scripts.manual import blocks, pages
+from scripts.support.markdown_pages import blocks, pages
 from tests.integration.issuance.helpers import make_request
 from tests.integration.site import case, eventually, names
 from tests.integration.storage.roles import make_role, set_policy

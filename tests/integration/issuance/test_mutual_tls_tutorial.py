@@ -9,7 +9,7 @@ from pathlib import Path
 
 from acme_manager.common.config.load import load_config
 from acme_manager.domain.cluster.server_identity import ServerIdentity
-from scripts.manual import Block, blocks
+from scripts.support.markdown_pages import Block, blocks
 from tests.integration.site import eventually
 from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.fork_server import completed

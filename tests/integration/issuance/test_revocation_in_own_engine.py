@@ -15,7 +15,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import KeyType, build_x509_name, generate_private_key, key_to_pem
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.fakes.crl_ca import CrlCa
 from tests.integration.issuance.private_ca_nodes import ISSUER_URL, CaNode, ShiftedClock, open_ca_node
 from tests.integration.site import case

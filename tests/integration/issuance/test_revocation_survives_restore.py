@@ -11,7 +11,7 @@ from pathlib import Path
 import trio
 
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
 from tests.integration.site import case, csr_for, eventually
 from tests.integration.storage.roles import set_policy

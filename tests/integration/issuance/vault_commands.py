@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao, product
 

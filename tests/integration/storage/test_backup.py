@@ -17,7 +17,7 @@ from typing import Any
 
 import yaml
 
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.integration.site import Site, case, eventually, open_site
 from tests.support.fork_server import completed
 from tests.support.node import AS_ADMINISTRATOR, Node, node_in

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.storage.vault import open_vault
-from scripts.manual import ROOT, blocks
+from scripts.support.markdown_pages import ROOT, blocks
 from tests.support.servers.openbao import OpenBao, product
 
 

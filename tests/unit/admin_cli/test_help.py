@@ -15,7 +15,7 @@ from acme_manager import admin_cli
 from acme_manager.admin_cli.command import GlobalOption
 from acme_manager.admin_cli.commands.local.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
-from scripts.admin_cli_reference import describe_command, walk_commands
+from scripts.generators.admin_cli_reference import describe_command, walk_commands
 from tests.support.admin_cli import run_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 

@@ -12,7 +12,7 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.config.schema import list_section_keys
-from scripts.reference import SECTIONS
+from scripts.generators.reference_tables import SECTIONS
 
 ROOT = Path(__file__).parents[3]
 DOCUMENT = (ROOT / "docs/reference/agent-behavior.md").read_text(encoding="utf-8")

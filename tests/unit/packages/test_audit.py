@@ -8,7 +8,7 @@ import httpx
 import pytest
 from packaging.utils import canonicalize_name
 
-from scripts import audit
+from scripts.checks import audit
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 INDEX = "https://index.test/simple/"

@@ -21,8 +21,9 @@ from acme_manager.common.config.load import load_config
 from acme_manager.common.storage.markers import START_EMPTY_KEY
 from acme_manager.server.embedded_storage import supervisor
 from acme_manager.server.workers.process import SHUTDOWN_TIMEOUT_SECONDS
-from scripts.manual import blocks
-from scripts.packages import containers, manifest
+from scripts.generators import kubernetes_manifest
+from scripts.packages import containers
+from scripts.support.markdown_pages import blocks
 from tests.support.program import find_program
 from tests.unit.packages.chart import CHART, parse_objects, render, run_helm
 
@@ -137,7 +138,7 @@ def test_chart_passes_the_linter() -> None:
 
 
 def test_plain_manifest_is_up_to_date() -> None:
-    assert manifest.MANIFEST.read_text() == manifest.render_manifest(), "run scripts/manifest"
+    assert kubernetes_manifest.MANIFEST.read_text() == kubernetes_manifest.render_manifest(), "run scripts/manifest"
 
 
 def test_objects_match_the_kubernetes_schemas() -> None:

@@ -18,9 +18,9 @@ from acme_manager.common.config.dotenv import parse_dotenv
 from acme_manager.domain.access.token import encode_bearer_token
 from config.ansible.plugins.filter import settings
 from config.ansible.plugins.module_utils import token_rights
-from scripts.ansible_tables import read_role_options
-from scripts.manual import ROOT, blocks
+from scripts.generators.ansible_tables import read_role_options
 from scripts.packages import collection
+from scripts.support.markdown_pages import ROOT, blocks
 from tests.support.program import find_program
 from tests.unit.admin_cli.cli import open_cli
 

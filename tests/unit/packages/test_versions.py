@@ -9,8 +9,8 @@ from packaging.version import Version
 
 from acme_manager import __version__
 from acme_manager.common.build import is_older_version
-from scripts.manual import ROOT, blocks, pages
 from scripts.packages.versions import DEVELOPMENT_SUFFIX, VERSION_FILE, derive_version, stamp_version
+from scripts.support.markdown_pages import ROOT, blocks, pages
 
 LAST_RELEASE = __version__.removesuffix(DEVELOPMENT_SUFFIX)
 

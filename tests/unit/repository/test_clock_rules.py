@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scripts.clock_rules import find_mixed_clocks
+from scripts.checks.clock_rules import find_mixed_clocks
 
 MODULE = """class Lease:
     def renew(self, now: float): ...

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from acme_manager.server.cli.installation.init_questions import CA_DIRECTORY_URLS
-from scripts import admin_cli_reference, command_reference, reference
-from scripts.manual import blocks, pages
-from scripts.reference import MISSING_DESCRIPTION, render_updated_page
+from scripts.generators import admin_cli_reference, command_reference, reference_tables
+from scripts.generators.reference_tables import MISSING_DESCRIPTION, render_updated_page
+from scripts.support.markdown_pages import blocks, pages
 from tests.support.manual import steps
 
 ROOT = Path(__file__).parents[3]
@@ -63,10 +63,10 @@ def test_every_python_file_referenced_in_code_exists() -> None:
     assert {name for name in named if not re.search(rf"/{name}$", existing, re.MULTILINE)} == set()
 
 
-@pytest.mark.parametrize("page", reference.PAGES)
+@pytest.mark.parametrize("page", reference_tables.PAGES)
 def test_generated_tables_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
-    assert text == render_updated_page(page), "run scripts/manuals"
+    assert text == render_updated_page(page), "run scripts/generate"
     assert f"| {MISSING_DESCRIPTION} |" not in text, "say what it means"
 
 
@@ -99,7 +99,7 @@ def test_every_installation_is_from_a_lock_file() -> None:
         *PAGES,
         *ROOT.glob("acme_manager/**/*.py"),
         *filter(Path.is_file, ROOT.glob("plugins/**/*")),
-        ROOT / "scripts/lib.sh",
+        ROOT / "scripts/support/lib.sh",
     ]
     commands = [line for place in places for line in re.findall(r"pip install\b(.*)", place.read_text())]
     assert len(commands) > 3
@@ -120,6 +120,6 @@ def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
 
 def test_command_line_reference_is_up_to_date() -> None:
     page = (ROOT / command_reference.PAGE).read_text(encoding="utf-8")
-    assert page == command_reference.render_command_line_page(), "run scripts/manuals"
+    assert page == command_reference.render_command_line_page(), "run scripts/generate"
     page = (ROOT / admin_cli_reference.PAGE).read_text(encoding="utf-8")
-    assert page == admin_cli_reference.render_page(), "run scripts/manuals"
+    assert page == admin_cli_reference.render_page(), "run scripts/generate"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scripts.manual import Block
+from scripts.support.markdown_pages import Block
 from tests.support.manual import output_matches, run_blocks
 
 

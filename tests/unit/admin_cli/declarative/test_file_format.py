@@ -18,8 +18,8 @@ from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.api.declarations import TeamDeclaration
-from scripts.manual import ROOT
-from scripts.resource_format import GENERATED
+from scripts.generators.resource_format import GENERATED
+from scripts.support.markdown_pages import ROOT
 
 TRAPS = ["no", "on", "1e3", "007", "0x1F", "1_000", "12:30", "2027-01-01", "2027-13-45", "1.10", "=", ".inf"]
 
@@ -182,7 +182,7 @@ def test_search_stops_early_in_a_file_with_too_many_mistakes_or_values(monkeypat
 
 @pytest.mark.parametrize("path", GENERATED)
 def test_generated_file_is_current(path):
-    assert (ROOT / path).read_text() == GENERATED[path](), "run scripts/manuals"
+    assert (ROOT / path).read_text() == GENERATED[path](), "run scripts/generate"
 
 
 def test_schema_refuses_mistakes():

@@ -17,8 +17,8 @@ from acme_manager.common.config.schema import list_section_keys
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.domain.limits import ca_rate_limits as rate_limits
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS
-from scripts.manual import blocks
-from scripts.reference import SECTIONS
+from scripts.generators.reference_tables import SECTIONS
+from scripts.support.markdown_pages import blocks
 
 ROOT = Path(__file__).parents[4]
 DOCUMENT = (ROOT / "docs/reference/server-configuration.md").read_text(encoding="utf-8")

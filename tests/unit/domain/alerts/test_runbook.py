@@ -20,8 +20,8 @@ from acme_manager.domain.alerts.runbook import (
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.orders import causes
 from acme_manager.server.http_server.responses.problem_kinds import get_problem_kind
-from scripts import manual_site
-from scripts.runbook import GENERATED
+from scripts.generators.runbook import GENERATED
+from scripts.support import website
 
 ROOT = Path(__file__).parents[4]
 FILES_THAT_CAUSE_ALERTS = (
@@ -70,11 +70,11 @@ UNTESTED = {
 
 @pytest.mark.parametrize("path", GENERATED)
 def test_generated_file_is_current(path):
-    assert (ROOT / path).read_text() == GENERATED[path](), "run scripts/manuals"
+    assert (ROOT / path).read_text() == GENERATED[path](), "run scripts/generate"
 
 
 def test_every_entry_has_its_own_anchor_on_the_rendered_page():
-    html = (manual_site.build() / "site/operations/alert-runbooks.html").read_text()
+    html = (website.build() / "site/operations/alert-runbooks.html").read_text()
     for key, entry in load_runbook_entries().items():
         assert html.count(f'id="{entry.anchor}"') == 1, key
         assert build_runbook_link(key) == f"manual/operations/alert-runbooks.html#{entry.anchor}"

@@ -15,7 +15,7 @@ from acme_manager.common.config.model import Plugin
 from acme_manager.common.errors import DnsFailed
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.server.dns.plugin import PluginDnsProvider, parse_plugin_description
-from scripts.manual import blocks
+from scripts.support.markdown_pages import blocks
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner
 

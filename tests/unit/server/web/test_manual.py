@@ -11,7 +11,7 @@ from acme_manager.common import build
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.server.web.manual import FORMER_PAGES
 from acme_manager.server.web.rendering.menu import HELP_PAGES
-from scripts import manual_site
+from scripts.support import website
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.web.browser import Browser, administrator
 
@@ -20,12 +20,12 @@ LINK = re.compile(r"manual/([\w/-]+\.html)(?:#([\w-]+))?")
 
 @pytest.fixture(scope="module")
 def site():
-    return manual_site.build() / "site"
+    return website.build() / "site"
 
 
 def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     sources = [
-        path for path in manual_site.ROOT.glob("acme_manager/**/*") if path.suffix in {".py", ".html", ".sh", ".toml"}
+        path for path in website.ROOT.glob("acme_manager/**/*") if path.suffix in {".py", ".html", ".sh", ".toml"}
     ]
     links = {link for path in sources for link in LINK.findall(path.read_text())}
     links |= {(f"{page}.html", "") for page in FORMER_PAGES.values()}
@@ -46,8 +46,8 @@ def test_links_are_adapted_to_the_website():
     places = {"docs/a/b.md": "a/b.md", "CHANGELOG.md": "changelog.md"}
     text = "[log](../../CHANGELOG.md#fixes) [`LICENSE`](../../LICENSE) [gone](gone.md) `[code](../../LICENSE)`"
     expected = "[log](../changelog.md#fixes) `LICENSE` [gone](gone.md) `[code](../../LICENSE)`"
-    assert manual_site.prepare_page(text, "docs/a/b.md", places) == expected
-    assert manual_site.prepare_page("[b](docs/a/b.md)", "CHANGELOG.md", places) == "[b](a/b.md)"
+    assert website.prepare_page(text, "docs/a/b.md", places) == expected
+    assert website.prepare_page("[b](docs/a/b.md)", "CHANGELOG.md", places) == "[b](a/b.md)"
 
 
 async def test_help_opens_the_matching_page_without_a_login(site):

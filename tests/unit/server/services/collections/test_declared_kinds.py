@@ -14,7 +14,7 @@ from acme_manager.common.storage import keys
 from acme_manager.common.storage.keys import OnRestore, list_record_kinds
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.declaration import ShareValues
-from scripts.storage_tables import load_own_stores
+from scripts.generators.storage_tables import load_own_stores
 from tests.support.serialized_names import UPDATE_COMMAND, describe_class, read_snapshot
 from tests.unit.server.services.collections.all_samples import SAMPLES
 from tests.unit.server.services.harness import NOW, open_harness

@@ -1,7 +1,7 @@
-# Code shared by the other scripts here. Source it, don't run it; works from any directory.
+# Code shared by the commands in scripts/. Source it, don't run it; works from any directory.
 # shellcheck shell=bash
 
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 venv=$root/.venv
 unpacked=$venv/programs
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:$unpacked/bin

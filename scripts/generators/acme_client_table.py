@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior, load_client_behaviors
-from scripts.manual import Rows
+from scripts.support.markdown_pages import Rows
 
 
 def build_client_table(_current_rows: Rows) -> Rows:

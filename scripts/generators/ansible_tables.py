@@ -9,8 +9,8 @@ from typing import Any
 
 import yaml
 
-from scripts.manual import ROOT, Rows
 from scripts.packages.collection import SOURCE
+from scripts.support.markdown_pages import ROOT, Rows
 
 
 def read_role_options(role: str) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Updates the manual's tables of configuration keys, errors, audit events, DNS providers and devices from the code.
 
-`python -m scripts.reference` rewrites the tables. The descriptions of keys are written in the pages, and are kept.
+`python -m scripts.generators.reference_tables` rewrites the tables. The descriptions of keys are written in the pages, and are kept.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ from acme_manager.server.dns.sources.lego import LegoProviderSource
 from acme_manager.server.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
 from acme_manager.server.dns.sources.shipped import ShippedPluginSource
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
-from scripts import acme_client_table, ansible_tables, architecture, storage_tables
-from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
+from scripts.generators import acme_client_table, ansible_tables, architecture, storage_tables
+from scripts.support.markdown_pages import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
 _USUAL_TTL_SECONDS = 120

@@ -11,7 +11,7 @@ from acme_manager.common.storage import keys
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.declaration import ShareRevisions, ShareValues
-from scripts.manual import Rows
+from scripts.support.markdown_pages import Rows
 
 _SHARING = {ShareValues: "Values", ShareRevisions: "Revisions", type(None): "Nothing"}
 _RESTORE_EFFECTS = {

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from acme_manager.admin_cli.commands.local.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
-from scripts.admin_cli_reference import CommandHelp, describe_command, walk_commands
-from scripts.packages.roff import escape_roff, format_roff_definitions
+from scripts.generators.admin_cli_reference import CommandHelp, describe_command, walk_commands
+from scripts.generators.roff import escape_roff, format_roff_definitions
 
 MAN_PAGE = f"man/man1/{PROGRAM_NAME}.1"
 COMPLETIONS = {

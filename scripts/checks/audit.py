@@ -19,7 +19,7 @@ import trio
 from acme_manager.common.net.errors import describe_connection_error
 from acme_manager.common.util.clock import SystemClock
 
-_CONFIG = Path(__file__).parents[1] / "config"
+_CONFIG = Path(__file__).parents[2] / "config"
 _SHIPPED_LOCK_FILES = ("agent", "embedded", "lego")  # together, these list every library that users get
 _OSV_QUERY_URL = "https://api.osv.dev/v1/querybatch"
 _PYPI = "https://pypi.org/simple"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from acme_manager.admin_cli.declarative.editor_schema import build_json_schema
 from acme_manager.admin_cli.declarative.model import KINDS, Kind, ValueType
-from scripts.manual import ROOT
+from scripts.support.markdown_pages import ROOT
 
 _TYPE_NAMES = {
     ValueType.TEXT: "Text",
@@ -16,7 +16,7 @@ _TYPE_NAMES = {
     ValueType.LIST: "List",
     ValueType.MAPPING: "Mapping",
 }
-_INTRODUCTION_FILE = ROOT / "scripts/introductions/resource-file.md"
+_INTRODUCTION_FILE = ROOT / "scripts/generators/introductions/resource-file.md"
 
 
 def render_schema() -> str:

@@ -4,15 +4,15 @@ import subprocess
 
 import pytest
 
-from scripts.packages import manuals
+from scripts.generators import man_pages
 
 
 def test_manuals_and_completions_are_up_to_date() -> None:
-    """After a change to a flag or a command, run scripts/manuals."""
-    there = {str(path.relative_to(manuals.SHARE)) for path in manuals.SHARE.rglob("*") if path.is_file()}
-    generated = manuals.render_all_files()
+    """After a change to a flag or a command, run scripts/generate."""
+    there = {str(path.relative_to(man_pages.SHARE)) for path in man_pages.SHARE.rglob("*") if path.is_file()}
+    generated = man_pages.render_all_files()
     assert there == set(generated)
-    assert [path for path, text in generated.items() if (manuals.SHARE / path).read_text("utf-8") != text] == []
+    assert [path for path, text in generated.items() if (man_pages.SHARE / path).read_text("utf-8") != text] == []
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_manuals_and_completions_are_up_to_date() -> None:
     ],
 )
 def test_bash_completes_flags_and_commands(typed: str, offered: list[str]) -> None:
-    script = manuals.SHARE / "bash-completion/completions/acme-manager-client"
+    script = man_pages.SHARE / "bash-completion/completions/acme-manager-client"
     call = 'COMP_WORDS=(acme-manager-client "$0"); COMP_CWORD=1; _acme_manager_client; echo "${COMPREPLY[@]}"'
     run = subprocess.run(
         ["bash", "-c", f". '{script}'; {call}", typed], capture_output=True, text=True, timeout=120, check=True
@@ -32,6 +32,6 @@ def test_bash_completes_flags_and_commands(typed: str, offered: list[str]) -> No
 
 
 def test_man_page_matches_the_help_text() -> None:
-    page = manuals.render_all_files()["man/man1/acme-manager-server.1"]
+    page = man_pages.render_all_files()["man/man1/acme-manager-server.1"]
     assert "\\fB\\-ring.instance\\-port\\fR \\fIint\\fR\nTCP and UDP port" in page
     assert "Default: 7946" in page

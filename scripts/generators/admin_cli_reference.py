@@ -1,6 +1,6 @@
 """Generates the command reference of `acme-manager` from its Click commands.
 
-`python -m scripts.admin_cli_reference` writes the page. `scripts/packages/manuals.py` builds the man page from the same
+`python -m scripts.generators.admin_cli_reference` writes the page. `scripts/generators/man_pages.py` builds the man page from the same
 descriptions.
 """
 
@@ -16,11 +16,11 @@ import click
 
 from acme_manager.admin_cli.command import Command, GlobalOption, get_summary
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
-from scripts.manual import ROOT, escape_cell, markdown_table
+from scripts.support.markdown_pages import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/cli.md"
 _PAGE_COLUMNS = 130
-_INTRODUCTION_FILE = ROOT / "scripts/introductions/cli.md"
+_INTRODUCTION_FILE = ROOT / "scripts/generators/introductions/cli.md"
 
 
 class CommandHelp(NamedTuple):

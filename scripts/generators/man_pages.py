@@ -1,6 +1,6 @@
 """Manual pages and shell completions of all three programs, from their tables of flags and commands.
 
-`python -m scripts.packages.manuals` writes them to config/share, which is laid out like /usr/share.
+`python -m scripts.generators.man_pages` writes them to config/share, which is laid out like /usr/share.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from acme_manager.common.cli.goflags import format_flag_value, get_value_placeho
 from acme_manager.common.config.flag_types import Flag, FlagType, list_declared_flags
 from acme_manager.common.config.flags import Flags
 from acme_manager.server.cli.commands import SERVER
-from scripts.packages import admin_cli_manual
-from scripts.packages.roff import escape_roff, format_roff_definitions
+from scripts.generators import admin_cli_man_page
+from scripts.generators.roff import escape_roff, format_roff_definitions
 
 SHARE = Path(__file__).parents[2] / "config/share"
 
@@ -102,7 +102,7 @@ def render_all_files() -> dict[str, str]:
             f"zsh/vendor-completions/_{program.name}": render_zsh_completion(program),
         }.items()
     }
-    return files | admin_cli_manual.render_files()
+    return files | admin_cli_man_page.render_files()
 
 
 def render_man_page(program: Program) -> str:

@@ -36,6 +36,6 @@ class ManualHook(BuildHookInterface):
             self.app.display_warning("The wheel will lack the manual's website: install config/build.lock to add it.")
             build_data["shared_data"]["docs"] = "share/acme-manager/docs"
             return
-        built = runpy.run_path(str(Path(self.root, "scripts/manual_site.py")))["build"]()
+        built = runpy.run_path(str(Path(self.root, "scripts/support/website.py")))["build"]()
         build_data["shared_data"][str(built / "docs")] = "share/acme-manager/docs"
         build_data["shared_data"][str(built / "site")] = "share/acme-manager/manual"

@@ -1,6 +1,6 @@
 """Generates the table of packages in docs/internals/architecture.md from the code and its import contracts.
 
-`python -m scripts.architecture` checks that the page is current, and `scripts/manuals` updates the page.
+`python -m scripts.generators.architecture` checks that the page is current, and `scripts/generate` updates the page.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 import tomllib
 from collections.abc import Iterator
 
-from scripts.manual import ROOT, Rows, with_tables
+from scripts.support.markdown_pages import ROOT, Rows, with_tables
 
 PAGE = "docs/internals/architecture.md"
 _PACKAGE = ROOT / "acme_manager"
@@ -65,4 +65,4 @@ TABLES = {PAGE: {"Packages": build_package_table}}
 if __name__ == "__main__":
     text = (ROOT / PAGE).read_text(encoding="utf-8")
     if text != with_tables(text, TABLES[PAGE]):
-        sys.exit(f"the table of packages in {PAGE} is outdated: run scripts/manuals")
+        sys.exit(f"the table of packages in {PAGE} is outdated: run scripts/generate")

@@ -1,6 +1,6 @@
-"""Generates the troubleshooting page, the Prometheus alert rules and the page about ACME clients.
+"""Generates the alert runbooks, the Prometheus alert rules and the page about ACME clients.
 
-`python -m scripts.runbook` writes them. The sources are runbook.toml and client_guides.toml below acme_manager/domain,
+`python -m scripts.generators.runbook` writes them. The sources are runbook.toml and client_guides.toml below acme_manager/domain,
 and alert_rules.toml and introductions/ in this directory.
 """
 
@@ -18,7 +18,7 @@ import msgspec
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
 from acme_manager.domain.alerts.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
-from scripts.manual import ROOT
+from scripts.support.markdown_pages import ROOT
 
 _COMMENT_COLUMNS = 120
 _PAGE_COLUMNS = 130
@@ -89,10 +89,10 @@ def _render_rule_yaml(rule: AlertRule) -> str:
     return "\n".join(lines) + "\n"
 
 
-def render_troubleshooting_page() -> str:
+def render_runbooks_page() -> str:
     """Return the text of docs/operations/alert-runbooks.md."""
     rules = [rule for group in load_rule_groups() for rule in group.rules]
-    paragraphs = [_read_introduction("troubles.md")]
+    paragraphs = [_read_introduction("alert-runbooks.md")]
     for section in load_runbook_sections():
         paragraphs.append(f"## {section.title}")
         for key, entry in section.entries.items():
@@ -151,7 +151,7 @@ def _render_guide_paragraphs(guide: AcmeClientGuide) -> Iterator[str]:
 GENERATED: Mapping[str, Callable[[], str]] = {
     "config/alerts.yml": alert_rules,
     "docs/deployment/acme-clients.md": render_acme_clients_page,
-    "docs/operations/alert-runbooks.md": render_troubleshooting_page,
+    "docs/operations/alert-runbooks.md": render_runbooks_page,
 }
 """The function that returns each file's text, by the file's path."""
 

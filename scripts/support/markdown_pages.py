@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 Rows = list[list[str]]
 Table = Callable[[Rows], Rows]
 """Returns what a table should have, with the head as its first row, from what it has."""

@@ -1,6 +1,6 @@
 """Generates the command-line reference from the commands and flags that both programs declare.
 
-`python -m scripts.command_reference` writes the page.
+`python -m scripts.generators.command_reference` writes the page.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from acme_manager.common.cli.commands import CliCommand, ParsedCommandLine
 from acme_manager.common.cli.goflags import format_flag_value
 from acme_manager.common.config.flag_types import Flag
 from acme_manager.server.cli.commands import SERVER
-from scripts.manual import ROOT, escape_cell, markdown_table
+from scripts.support.markdown_pages import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/command-line.md"
 _PAGE_COLUMNS = 130
@@ -24,7 +24,7 @@ _GOSSIP_NOTE = "These flags tune the gossip protocol between nodes. Most cluster
 
 def render_command_line_page() -> str:
     """Return the text of the page."""
-    introduction = (ROOT / "scripts/introductions/command-line.md").read_text(encoding="utf-8").rstrip()
+    introduction = (ROOT / "scripts/generators/introductions/command-line.md").read_text(encoding="utf-8").rstrip()
     return "\n\n".join([introduction, *_render_program_section(SERVER), *_render_program_section(AGENT)]) + "\n"
 
 

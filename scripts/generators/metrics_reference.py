@@ -1,6 +1,6 @@
 """Generates the metrics reference.
 
-`python -m scripts.metrics_reference` writes the page. Only a running node registers all of the server's metrics, so
+`python -m scripts.generators.metrics_reference` writes the page. Only a running node registers all of the server's metrics, so
 the script scrapes a temporary development server. A metric without series shows no labels in a scrape, so the server's
 labels come from tests/data/metrics.txt, which a test compares with a real node.
 """
@@ -21,7 +21,7 @@ from prometheus_client import generate_latest
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.common.observability.metrics import METRIC_PREFIX, create_metrics_registry
 from acme_manager.common.util.clock import SystemClock
-from scripts.manual import ROOT, escape_cell, markdown_table
+from scripts.support.markdown_pages import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/metrics.md"
 _TIMEOUT_SECONDS = 120
@@ -55,7 +55,7 @@ class MetricFamily(NamedTuple):
 
 def render_metrics_page(server_scrape: str) -> str:
     """Return the text of the page, given the response of a node's `/metrics`."""
-    introduction = (ROOT / "scripts/introductions/metrics.md").read_text(encoding="utf-8").rstrip()
+    introduction = (ROOT / "scripts/generators/introductions/metrics.md").read_text(encoding="utf-8").rstrip()
     return "\n\n".join([introduction, *_render_server_section(server_scrape), *_render_agent_section()]) + "\n"
 
 
