@@ -19,7 +19,7 @@ import trio
 from acme_manager.common.net.errors import describe_connection_error
 from acme_manager.common.util.clock import SystemClock
 
-_CONFIG = Path(__file__).parents[2] / "config"
+_LOCKS = Path(__file__).parents[2] / "config/locks"
 _SHIPPED_LOCK_FILES = ("agent", "embedded", "lego")  # together, these list every library that users get
 _OSV_QUERY_URL = "https://api.osv.dev/v1/querybatch"
 _PYPI = "https://pypi.org/simple"
@@ -50,7 +50,7 @@ def read_shipped_libraries() -> dict[str, set[str]]:
     """Return the libraries in our packages and images, with their versions."""
     versions: dict[str, set[str]] = {}
     for file in _SHIPPED_LOCK_FILES:
-        for name, version in re.findall(r"^([\w.-]+)==([\w.]+)", (_CONFIG / f"{file}.lock").read_text(), re.MULTILINE):
+        for name, version in re.findall(r"^([\w.-]+)==([\w.]+)", (_LOCKS / f"{file}.lock").read_text(), re.MULTILINE):
             versions.setdefault(name, set()).add(version)
     return versions
 

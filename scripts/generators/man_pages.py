@@ -1,6 +1,6 @@
 """Manual pages and shell completions of all three programs, from their tables of flags and commands.
 
-`python -m scripts.generators.man_pages` writes them to config/share, which is laid out like /usr/share.
+`python -m scripts.generators.man_pages` writes them to config/packages/share, which is laid out like /usr/share.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from acme_manager.server.cli.commands import SERVER
 from scripts.generators import admin_cli_man_page
 from scripts.generators.roff import escape_roff, format_roff_definitions
 
-SHARE = Path(__file__).parents[2] / "config/share"
+SHARE = Path(__file__).parents[2] / "config/packages/share"
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):

@@ -75,7 +75,7 @@ SERVER, AGENT = PROGRAMS = (
         lock="lexicon.lock",
         unit="acme-manager",
         units=("acme-manager.service", "acme-manager-backup.service", "acme-manager-backup.timer"),
-        shared=("example.yml", "vault-policy.hcl", "alerts.yml", "dashboard.json"),
+        shared=("examples/example.yml", "vault-policy.hcl", "alerts.yml", "dashboard.json"),
         manual=("docs", "manual"),
         next="To set up this server: run acme-manager-server init, or the join command from `invite` on another node",
     ),
@@ -85,7 +85,7 @@ SERVER, AGENT = PROGRAMS = (
         lock="agent.lock",
         unit="acme-manager-client",
         units=("acme-manager-client.service",),
-        shared=("example-client.yml",),
+        shared=("examples/example-client.yml",),
         manual=("docs",),
         next="To set up this host: run the install command from the Hosts page, or see `man acme-manager-client`",
     ),
@@ -169,12 +169,12 @@ class PackageBuilder(msgspec.Struct, frozen=True, kw_only=True):
 
     def _install_shared_files(self, program: Program, share: Path) -> None:
         for name in program.shared:
-            _copy_file(self.source / "config" / name, share / program.package / name)
+            _copy_file(self.source / "config" / name, share / program.package / Path(name).name)
         for folder in program.manual:
             _unpack_shared(self.wheel, folder, share / program.package)
         (share / "doc" / program.package).mkdir(parents=True)
         (share / "doc" / program.package / "docs").symlink_to(f"../../{program.package}/docs")
-        generated = self.source / "config/share"
+        generated = self.source / "config/packages/share"
         for file in generated.glob("*/*/*"):  # man pages and completions
             if file.stem.removeprefix("_") in program.commands:
                 _copy_file(file, share / file.relative_to(generated))
@@ -209,7 +209,7 @@ class PackageBuilder(msgspec.Struct, frozen=True, kw_only=True):
         self.install(library_lock, architecture, site, wheels.PYTHONS[:1])
 
     def _read_lock_file(self, name: str) -> str:
-        return (self.source / "config" / name).read_text(encoding="utf-8")
+        return (self.source / "config/locks" / name).read_text(encoding="utf-8")
 
     def _write_packages(
         self,
@@ -279,7 +279,9 @@ def _unpack_shared(wheel: Path, folder: str, target: Path) -> None:
                 (target / path).parent.mkdir(parents=True, exist_ok=True)
                 (target / path).write_bytes(archive.read(name))
     if not (target / folder).is_dir():
-        raise FileNotFoundError(f"{wheel.name} lacks '{folder}': install config/build.lock, and build the wheel again")
+        raise FileNotFoundError(
+            f"{wheel.name} lacks '{folder}': install config/locks/build.lock, and build the wheel again"
+        )
 
 
 def _read_package_description(control: Path, words: Mapping[str, str]) -> tuple[str, str]:

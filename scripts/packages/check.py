@@ -171,7 +171,7 @@ def check_wheel(venv: Path) -> None:
     """Install the wheel with the libraries of a lock file, and start its programs."""
     install = [VENV_BIN_DIR / "uv", "pip", "install", "--quiet", "--no-config", "--no-deps", f"--python={venv}"]
     subprocess.run([VENV_BIN_DIR / "uv", "venv", "--quiet", "--no-config", venv], check=True)
-    subprocess.run([*install, "--require-hashes", f"--requirements={ROOT / 'config/lego.lock'}"], check=True)
+    subprocess.run([*install, "--require-hashes", f"--requirements={ROOT / 'config/locks/lego.lock'}"], check=True)
     subprocess.run([*install, *DIST.glob("*.whl")], check=True)
     for kind in ("dns", "destinations"):
         subprocess.run([venv / "bin/python", "-I", check_programs.START, kind], check=True, stdout=subprocess.DEVNULL)

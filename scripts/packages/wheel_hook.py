@@ -33,7 +33,9 @@ class ManualHook(BuildHookInterface):
         if version == "editable":  # the program reads the manual from the checkout
             return
         if find_spec("zensical") is None:  # without build isolation, for example for an agent, which serves no website
-            self.app.display_warning("The wheel will lack the manual's website: install config/build.lock to add it.")
+            self.app.display_warning(
+                "The wheel will lack the manual's website: install config/locks/build.lock to add it."
+            )
             build_data["shared_data"]["docs"] = "share/acme-manager/docs"
             return
         built = runpy.run_path(str(Path(self.root, "scripts/support/website.py")))["build"]()

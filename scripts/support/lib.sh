@@ -141,7 +141,7 @@ install_locked() { # argument of pip...
 # uv needs a sixth of pip's CPU time, but ignores pip's settings, such as a mirror.
 install_by_uv() { # lock
     local uv
-    uv=$(awk '/^[^ ]/ { found = /^uv==/ } found' "$root/config/release.lock")
+    uv=$(awk '/^[^ ]/ { found = /^uv==/ } found' "$root/config/locks/release.lock")
     install_locked --require-hashes --requirement <(printf '%s\n' "$uv") &&
         "$venv/bin/uv" pip install --no-deps --quiet --python "$venv/bin/python" --no-cache --require-hashes --requirement "$1" >&2
 }

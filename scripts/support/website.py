@@ -20,9 +20,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 OUTPUT = ROOT / "build/manual"
-CONFIG = ROOT / "config/manual.toml"
+CONFIG = ROOT / "config/website/manual.toml"
 _ADDED_FILES = {
-    "config/manual.css": "manual.css",
+    "config/website/manual.css": "manual.css",
     "CHANGELOG.md": "changelog.md",
     "acme_manager/server/web/static/icon.svg": "images/icon.svg",
 }
@@ -118,8 +118,8 @@ def _run_zensical(files: Mapping[str, bytes]) -> None:
 def _check_navigation(files: Mapping[str, bytes]) -> None:
     listed = set(_walk_navigation_pages(tomllib.loads(CONFIG.read_text(encoding="utf-8"))["project"]["nav"]))
     pages = {place for place in files if place.endswith(".md")}
-    errors = [f"add {page} to `nav` in config/manual.toml" for page in sorted(pages - listed)]
-    errors += [f"config/manual.toml lists {page}, which is not in docs/" for page in sorted(listed - pages)]
+    errors = [f"add {page} to `nav` in config/website/manual.toml" for page in sorted(pages - listed)]
+    errors += [f"config/website/manual.toml lists {page}, which is not in docs/" for page in sorted(listed - pages)]
     if errors:
         raise ManualBuildError("\n".join(errors))
 

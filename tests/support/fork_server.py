@@ -248,7 +248,7 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     _tune_embedded_openbao()
     load_public_suffixes()
     with suppress(ConfigInvalid):
-        load_config(_ROOT / "config/example.yml", {})  # makes the functions that read each section
+        load_config(_ROOT / "config/examples/example.yml", {})  # makes the functions that read each section
     gc.enable()
     return {"server": server.main, "client": agent.main}
 

@@ -11,7 +11,7 @@ from acme_manager.agent.run import UNREACHABLE
 from tests.support.program import free_port
 
 ROOT = Path(__file__).parents[3]
-LOCK = ROOT / "config" / "agent.lock"
+LOCK = ROOT / "config/locks/agent.lock"
 
 # Each costs memory and processor time on every host: think of a late import before you add one.
 ORDINARY = {

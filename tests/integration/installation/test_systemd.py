@@ -169,7 +169,7 @@ def test_reload_fails_with_the_servers_error(tmp_path: Path, error: str) -> None
 
 def test_the_example_s_folders_can_be_written_to() -> None:
     folder = f"/var/lib/{settings()['StateDirectory']}/"
-    common = yaml.safe_load((ROOT / "config/example.yml").read_text())["common"]
+    common = yaml.safe_load((ROOT / "config/examples/example.yml").read_text())["common"]
     assert [common[name].startswith(folder) for name in ("rootpath_account", "rootpath_certificate")] == [True, True]
 
 

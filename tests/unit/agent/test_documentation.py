@@ -16,7 +16,7 @@ from scripts.generators.reference_tables import SECTIONS
 
 ROOT = Path(__file__).parents[3]
 DOCUMENT = (ROOT / "docs/reference/agent-behavior.md").read_text(encoding="utf-8")
-EXAMPLE = (ROOT / "config/example-client.yml").read_text(encoding="utf-8")
+EXAMPLE = (ROOT / "config/examples/example-client.yml").read_text(encoding="utf-8")
 
 
 def rows(heading: str) -> dict[str, list[str]]:
@@ -39,7 +39,7 @@ def programs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("programs")
 def test_example_config_loads_without_warnings() -> None:
-    loaded = load_agent_config(ROOT / "config/example-client.yml", {})
+    loaded = load_agent_config(ROOT / "config/examples/example-client.yml", {})
     assert loaded.warnings == ()
     assert list(loaded.config.certificates_by_identity) == ["letsencrypt/www.example.com", "wildcard"]
 

@@ -30,5 +30,5 @@ def test_stop_timeout_exceeds_the_shutdown_time_of_a_run() -> None:
 
 
 def test_certificate_dir_of_the_example_is_writable() -> None:
-    common = yaml.safe_load((ROOT / "config/example-client.yml").read_text())["common"]
+    common = yaml.safe_load((ROOT / "config/examples/example-client.yml").read_text())["common"]
     assert common["certificate_dir"].startswith(f"/var/lib/{SETTINGS['StateDirectory']}/")

@@ -50,7 +50,7 @@ def test_packages_have_the_files_of_our_wheel_with_their_modes(tmp_path: Path) -
 
 
 def test_packages_exclude_build_dependencies() -> None:
-    lock = (ROOT / "config/lexicon.lock").read_text()
+    lock = (ROOT / "config/locks/lexicon.lock").read_text()
     assert "".join(wheels.split_lock_by_library(lock).values()) == lock
     names = set(wheels.split_lock_by_library(wheels.remove_build_dependencies(lock)))
     assert {"trio", "dns-lexicon"} <= names
@@ -70,7 +70,7 @@ def test_template_placeholders_are_replaced_in_names_and_content(tmp_path: Path)
 
 def test_everything_that_a_package_takes_from_config_exists() -> None:
     for program in builder.PROGRAMS:
-        names = [program.lock, *program.shared, *(f"systemd/{unit}" for unit in program.units)]
+        names = [f"locks/{program.lock}", *program.shared, *(f"systemd/{unit}" for unit in program.units)]
         assert [name for name in names if not (ROOT / "config" / name).is_file()] == []
 
 

@@ -21,12 +21,12 @@ REQUIREMENTS_BY_LOCK_FILE = {
         *GROUPS["manual"],
         *(requirement for extra in EXTRAS.values() for requirement in extra),
     ],
-    "config/server.lock": SERVER,
-    "config/embedded.lock": [*SERVER, *EXTRAS["embedded"]],
-    "config/lego.lock": [*SERVER, *EXTRAS["lego"], *EXTRAS["lexicon"]],
-    "config/lexicon.lock": [*SERVER, *EXTRAS["lexicon"]],
-    "config/agent.lock": [*GROUPS["agent"], *GROUPS["build"]],
-    "config/build.lock": PROJECT["build-system"]["requires"],
+    "config/locks/server.lock": SERVER,
+    "config/locks/embedded.lock": [*SERVER, *EXTRAS["embedded"]],
+    "config/locks/lego.lock": [*SERVER, *EXTRAS["lego"], *EXTRAS["lexicon"]],
+    "config/locks/lexicon.lock": [*SERVER, *EXTRAS["lexicon"]],
+    "config/locks/agent.lock": [*GROUPS["agent"], *GROUPS["build"]],
+    "config/locks/build.lock": PROJECT["build-system"]["requires"],
 }
 
 
@@ -63,14 +63,14 @@ def test_lock_file_has_its_requirements_in_the_common_version(file: str) -> None
     ] == []
 
 
-@pytest.mark.parametrize("file", ["config/agent.lock", "config/lexicon.lock"])
+@pytest.mark.parametrize("file", ["config/locks/agent.lock", "config/locks/lexicon.lock"])
 def test_a_debian_package_for_all_pythons_has_one_version_of_each_library(file: str) -> None:
     """If a library has two, remove both from requirements.lock and run scripts/lock."""
     assert {name: versions for name, versions in locked(file).items() if len(versions) > 1} == {}
 
 
 def test_the_tools_for_a_release_are_locked_in_the_common_version() -> None:
-    locked_versions = locked("config/release.lock")
+    locked_versions = locked("config/locks/release.lock")
     common = locked("requirements.lock")
     assert {
         name: versions for name, versions in locked_versions.items() if common.get(name, versions) != versions

@@ -22,7 +22,7 @@ from scripts.support.markdown_pages import blocks
 
 ROOT = Path(__file__).parents[4]
 DOCUMENT = (ROOT / "docs/reference/server-configuration.md").read_text(encoding="utf-8")
-EXAMPLE = (ROOT / "config/example.yml").read_text(encoding="utf-8")
+EXAMPLE = (ROOT / "config/examples/example.yml").read_text(encoding="utf-8")
 
 
 def rows(heading: str) -> dict[str, list[str]]:
@@ -50,7 +50,7 @@ def test_every_variable_is_documented() -> None:
 
 
 def test_example_config_loads() -> None:
-    config = load_config(ROOT / "config/example.yml", {})
+    config = load_config(ROOT / "config/examples/example.yml", {})
     assert list(config.issuers) == ["letsencrypt", "sectigo", "internal"]
 
 

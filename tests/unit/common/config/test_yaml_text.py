@@ -95,7 +95,7 @@ def test_what_would_change_in_two_places_is_refused() -> None:
 
 
 def test_every_key_of_the_example_can_be_changed() -> None:
-    text = Path("config/example.yml").read_text()
+    text = Path("config/examples/example.yml").read_text()
     for section in ("common", "issuer", "storage"):
         assert yaml.safe_load(set_yaml_value(text, (section, "x", "y"), "z"))[section]["x"] == {"y": "z"}
 

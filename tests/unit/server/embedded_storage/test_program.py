@@ -15,7 +15,7 @@ from acme_manager.server.embedded_storage.folder import open_storage_folder
 
 def test_a_missing_openbao_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program, "find_spec", lambda _: None)
-    with pytest.raises(EmbeddedStorageUnusable, match=r"pip'? install -r '?/.*/config/embedded\.lock"):
+    with pytest.raises(EmbeddedStorageUnusable, match=r"pip'? install -r '?/.*/config/locks/embedded\.lock"):
         program.find_openbao_binary()
 
 

@@ -50,7 +50,7 @@ def watch(
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("route53", "config/lego.lock"),
+        ("route53", "config/locks/lego.lock"),
         ("rfc2137", "DNS provider 'rfc2137' does not exist; did you mean 'rfc2136'?"),
         ("rfc2136", "RFC2136_NAMESERVER: is not set"),
     ],
