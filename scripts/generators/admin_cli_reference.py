@@ -1,7 +1,7 @@
 """Generates the command reference of `acme-manager` from its Click commands.
 
-`python -m scripts.generators.admin_cli_reference` writes the page. `scripts/generators/man_pages.py` builds the man page from the same
-descriptions.
+`python -m scripts.generators.admin_cli_reference` writes the page. `scripts/generators/man_pages.py` builds the man
+page from the same descriptions.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Generates the metrics reference.
 
-`python -m scripts.generators.metrics_reference` writes the page. Only a running node registers all of the server's metrics, so
-the script scrapes a temporary development server. A metric without series shows no labels in a scrape, so the server's
-labels come from tests/data/metrics.txt, which a test compares with a real node.
+`python -m scripts.generators.metrics_reference` writes the page. Only a running node registers all of the server's
+metrics, so the script scrapes a temporary development server. A metric without series shows no labels in a scrape, so
+the server's labels come from tests/data/metrics.txt, which a test compares with a real node.
 """
 
 from __future__ import annotations

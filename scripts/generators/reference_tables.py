@@ -1,6 +1,7 @@
 """Updates the manual's tables of configuration keys, errors, audit events, DNS providers and devices from the code.
 
-`python -m scripts.generators.reference_tables` rewrites the tables. The descriptions of keys are written in the pages, and are kept.
+`python -m scripts.generators.reference_tables` rewrites the tables. The descriptions of keys are written in the pages,
+and are kept.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Generates the alert runbooks, the Prometheus alert rules and the page about ACME clients.
 
-`python -m scripts.generators.runbook` writes them. The sources are runbook.toml and client_guides.toml below acme_manager/domain,
-and alert_rules.toml and introductions/ in this directory.
+`python -m scripts.generators.runbook` writes them. The sources are runbook.toml and client_guides.toml below
+acme_manager/domain, and alert_rules.toml and introductions/ in this directory.
 """
 
 from __future__ import annotations
