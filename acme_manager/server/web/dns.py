@@ -20,7 +20,7 @@ from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.alerts.certificate_fix import CertificateFixes
 from acme_manager.server.services.alerts.credentials_fix import build_credentials_link, get_dns_provider
 from acme_manager.server.web.access.viewer import get_current_viewer
-from acme_manager.server.web.overview.alerts import find_cause_action
+from acme_manager.server.web.alerts import find_cause_action
 from acme_manager.server.web.rendering.forms import Form, form_handler
 from acme_manager.server.web.rendering.page import CommonPageQuery, render_page, render_page_or_json
 from acme_manager.server.web.rendering.paging import paginate

@@ -11,11 +11,13 @@ from acme_manager.server.web import (
     discovery,
     dns,
     endpoints,
+    health,
     issuers,
     legacy,
     manual,
     private_ca,
     search,
+    silences,
 )
 from acme_manager.server.web.access import (
     approvals,
@@ -30,12 +32,12 @@ from acme_manager.server.web.access import (
 from acme_manager.server.web.audit import log
 from acme_manager.server.web.certificates import deleted, details, forms, imports, key_compromise, table
 from acme_manager.server.web.hosts import install_scripts, management
+from acme_manager.server.web.issuer_settings import dns_credentials
+from acme_manager.server.web.issuer_settings import issuers as issuer_setup
 from acme_manager.server.web.notifications import receivers
-from acme_manager.server.web.overview import dashboard, health, heatmap, silences
+from acme_manager.server.web.overview import dashboard, heatmap
 from acme_manager.server.web.rendering import assets, live
 from acme_manager.server.web.reports import compliance, inventory
-from acme_manager.server.web.setup import dns_credentials
-from acme_manager.server.web.setup import issuers as issuer_setup
 
 UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     assets.routes,

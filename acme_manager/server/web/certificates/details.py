@@ -78,6 +78,7 @@ from acme_manager.server.services.impact.model import ImpactAction
 from acme_manager.server.services.private_ca.purposes import CertificatePurpose
 from acme_manager.server.web.access.approvals import build_approval_rows_for_queued_request
 from acme_manager.server.web.access.viewer import get_current_viewer
+from acme_manager.server.web.alerts import find_cause_action
 from acme_manager.server.web.certificates.cause import describe_renewal_cause
 from acme_manager.server.web.certificates.form_helpers import (
     build_retry_request_url,
@@ -93,7 +94,6 @@ from acme_manager.server.web.certificates.offered_actions import (
 from acme_manager.server.web.certificates.order_history import format_attempt_for_template
 from acme_manager.server.web.hosts.client_certificates import is_client_only_chain
 from acme_manager.server.web.hosts.guides import build_installation_guides
-from acme_manager.server.web.overview.alerts import find_cause_action
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.server.web.rendering.impact_confirmation import ImpactNotConfirmed, require_confirmed_impact
 from acme_manager.server.web.rendering.page import (

@@ -62,9 +62,9 @@ from acme_manager.server.services.hosts.status.queries import DeploymentPage
 from acme_manager.server.services.installation_size import LARGE_FROM_CERTIFICATES
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget
 from acme_manager.server.web.access.viewer import get_current_viewer
+from acme_manager.server.web.alerts import MAX_LISTED_GROUPS, build_alert_rows
 from acme_manager.server.web.certificates.form_helpers import parse_certificate_id
 from acme_manager.server.web.certificates.order_history import build_issuance_progress_steps
-from acme_manager.server.web.overview.alerts import MAX_LISTED_GROUPS, build_alert_rows
 from acme_manager.server.web.overview.expiry_chart import ExpiryChart
 from acme_manager.server.web.overview.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
 from acme_manager.server.web.rendering.features import get_features_in_use

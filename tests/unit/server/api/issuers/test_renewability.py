@@ -20,7 +20,7 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, DNS, FIELDS, SECRET, WRONG_SECRET, send, use_memory_dns
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
-from tests.unit.server.web.setup_forms import SECRET_INPUT, fill_in
+from tests.unit.server.web.issuer_settings.forms import SECRET_INPUT, fill_in
 
 ZONES = ["example.com", "example.org", "example.net"]
 DELEGATION = "_acme-challenge.delegated.test CNAME"

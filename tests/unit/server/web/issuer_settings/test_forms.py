@@ -16,8 +16,8 @@ from tests.unit.server.api.audit.helpers import open_audited
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
+from tests.unit.server.web.issuer_settings.forms import SECRET, SECRET_INPUT, SERVER_INPUT, fill_in
 from tests.unit.server.web.routes import get_routes
-from tests.unit.server.web.setup_forms import SECRET, SECRET_INPUT, SERVER_INPUT, fill_in
 
 CREDENTIALS = {
     "zones": "lab.example",

@@ -35,6 +35,7 @@ from acme_manager.server.actions.dns_credentials import (
 )
 from acme_manager.server.actions.get_started import has_user_certificates
 from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.web.issuer_settings.saving import keep_audit_entry, require_editable
 from acme_manager.server.web.rendering.forms import (
     SECRET_FIELD_PREFIX,
     Form,
@@ -45,7 +46,6 @@ from acme_manager.server.web.rendering.forms import (
 )
 from acme_manager.server.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.server.web.rendering.page import redirect_to, render_page
-from acme_manager.server.web.setup.saving import keep_audit_entry, require_editable
 
 routes = Blueprint("ui_dns_credentials", __name__, url_prefix="/ui")
 

@@ -26,10 +26,10 @@ from acme_manager.server.actions.issuer_settings import (
     validate_issuer,
 )
 from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.web.issuer_settings.saving import keep_audit_entry, require_editable
 from acme_manager.server.web.rendering.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.server.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.server.web.rendering.page import redirect_to, render_page
-from acme_manager.server.web.setup.saving import keep_audit_entry, require_editable
 
 routes = Blueprint("ui_issuer_setup", __name__, url_prefix="/ui")
 
