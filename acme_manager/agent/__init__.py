@@ -3,7 +3,6 @@
 Each run inspects the disk and the server, makes a plan, and applies the plan. A certificate that another host lists,
 or that a service's configuration refers to, is not removed. While no server responds, nothing is changed.
 
-Public modules: `daemon` is the service, `subcommands` are the interactive commands, `flags` configures both, and `run`
-performs a run. `setup` uses `new_host` and parts of `config` and `server`. Start reading at `run.py`, then
-`planning`, which has no side effects.
+`cli` is the entry point. It starts the service (`daemon.py`), an interactive command (`subcommands.py`) or the setup of
+a host (`setup`). Start reading at `run.py`, which performs a run, then `planning`, which has no side effects.
 """

@@ -1,1 +1,1 @@
-"""The commands of `acme-manager`, with one module for each command group. `main.py` lists the modules."""
+"""The commands of `acme-manager`, by topic. `main.py` lists the modules."""

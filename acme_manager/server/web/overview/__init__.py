@@ -1,1 +1,1 @@
-"""The Overview page, with its alerts and charts."""
+"""The Overview page, with its charts."""
