@@ -309,7 +309,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         open_vault(
             settings.vault,
             context.registry,
-            credential_cache=VaultCredentialCache(folder and folder / _REFUSED_LOGIN_FILE_NAME),
+            credential_cache=VaultCredentialCache(folder / _REFUSED_LOGIN_FILE_NAME if folder else None),
         ) as storage,
         open_cluster_membership(
             context,

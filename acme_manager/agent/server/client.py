@@ -278,7 +278,7 @@ class ServerClient:
     def _is_matching_report(self, report: Mapping[str, Any], *, outdated: bool) -> bool:
         if outdated:
             return not report["current"] or report.get("use") in _OUTDATED_HOST_USES or bool(report.get("unseen"))
-        cutoff = self.server_time and self.server_time - timedelta(days=1)  # by the server's clock
+        cutoff = self.server_time - timedelta(days=1) if self.server_time else None  # by the server's clock
         return bool(report.get("listed")) and (cutoff is None or datetime.fromisoformat(report["reported_at"]) > cutoff)
 
     async def list_preflight_failures(self, params: Mapping[str, Any]) -> Sequence[str]:

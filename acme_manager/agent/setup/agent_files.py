@@ -158,7 +158,9 @@ class AgentInstallation:
         Raises ConfigInvalid for an invalid configuration.
         """
         common = self._load_common_settings()
-        return (common and common.certificate_dir) or self.path / AGENT_CERTIFICATE_FOLDER.strip("/")
+        if common and common.certificate_dir:
+            return common.certificate_dir
+        return self.path / AGENT_CERTIFICATE_FOLDER.strip("/")
 
     def get_web_server_certificate_paths(self, server: WebServerSnippet, entry: Mapping[str, Any]) -> Sequence[str]:
         """Return the certificate and key files for a web server.

@@ -454,7 +454,7 @@ class DestinationDeliveryState:
 
         An attempt that a user requests before it is due does not lengthen the backoff.
         """
-        is_early = self.tries and should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
+        is_early = bool(self.tries) and should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
         reason = "the agent was stopped while the destination's program was running"
         attempts = self.tries if is_early else self.tries + 1
         failed = attrs.evolve(self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, halfway=True)

@@ -136,7 +136,7 @@ async def open_state_file(
 
     An unreadable file is logged and treated as empty. Unless `read_only` is set, the file is also moved aside.
     """
-    file = common.certificate_dir and common.certificate_dir / STATE_FILE_NAME
+    file = common.certificate_dir / STATE_FILE_NAME if common.certificate_dir else None
     state_file = AgentStateFile(file, common.certificate_dir_perm, unwritten_changes)
     try:
         await state_file.reload_from_disk()

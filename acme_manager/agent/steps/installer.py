@@ -186,7 +186,7 @@ class CertificateInstaller:
         have renewed a device's certificate.
         """
         entry = self.context.state_file.entries.get(step.identity)
-        on_device = step.configured and step.configured.device_key
+        on_device = bool(step.configured and step.configured.device_key)
         if entry is None or entry.fingerprint != installed_fingerprint:
             with suppress(OSError, ValueError):
                 await self.context.state_file.reload_from_disk()

@@ -232,7 +232,7 @@ def _build_probe_expectation(
     names = list_hostnames_to_probe(leaf.names | own_sites)
     host = normalize_name(check.host)
     main_name = normalize_name(main_name).lower()
-    has_own_certificate = leaf.wildcards and any(
+    has_own_certificate = bool(leaf.wildcards) and any(
         main_name in other.names and not other.wildcards for other in neighbors
     )
     required_name = ""

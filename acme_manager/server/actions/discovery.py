@@ -141,7 +141,7 @@ async def make_discovery_csv(viewer: Viewer, certificates: Iterable[DiscoveryEnt
 
 
 async def _find_certificate_to_change(viewer: Viewer, scope: Scope, certificate_id: str) -> DiscoveryEntry:
-    is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
+    is_member = bool(viewer.auditor and viewer.owner)  # sees everything, but acts only for the owner
     access = CertificateAccessFilter(viewer.owner, viewer.names) if is_member else viewer.read_access
     discovered = await current_services().activity.discovery.get_discovered_certificate(access, certificate_id)
     current_request().set_audit_subject(Ref(kind=ObjectKind.DISCOVERED_CERTIFICATE, name=discovered.about.names))

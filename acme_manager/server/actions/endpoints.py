@@ -82,7 +82,7 @@ def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[End
 
 def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> CertificateId | None:
     """Return the ID of a managed certificate if the certificate exists, and the viewer may see it."""
-    is_visible = certificate_key and current_services().certificates.actions.is_visible(
+    is_visible = bool(certificate_key) and current_services().certificates.actions.is_visible(
         viewer.read_access, certificate_key
     )
     return CertificateId.from_key(certificate_key) if is_visible else None

@@ -128,8 +128,8 @@ def _build_issuer_response(config: IssuerConfig, info: IssuerMetadata | None, bu
         config,
         source="storage" if config.is_stored else "config",
         default=config.name == current_services().settings.chosen_default_issuer,
-        account=info and info.account,
-        health=health and build_struct_from_attributes(IssuerHealthResponse, health),
+        account=info.account if info else None,
+        health=build_struct_from_attributes(IssuerHealthResponse, health) if health else None,
         limits={"preset": limits.preset, **limits_by_kind, "renewals_exempt": limits.renewals_exempt},
         budget=[
             build_struct_from_attributes(RateLimitBudgetResponse, level, limit=level.kind) for level in budget.levels

@@ -66,6 +66,9 @@ def _build_plugin_response(status: PluginStatus) -> PluginResponse:
         verified=bool(plugin.checksum),
         variables=sorted(plugin.env),
         summary=status.description.summary if status.description else "",
-        last_run=last_run
-        and build_struct_from_attributes(PluginRunResponse, last_run, seconds=round(last_run.seconds, 3)),
+        last_run=(
+            build_struct_from_attributes(PluginRunResponse, last_run, seconds=round(last_run.seconds, 3))
+            if last_run
+            else None
+        ),
     )

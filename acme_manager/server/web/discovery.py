@@ -152,7 +152,7 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
         form=form,
         ignore_until=form["until"] or f"{current_services().clock.now() + DEFAULT_IGNORE_PERIOD:%Y-%m-%d}",
         owners=sorted(current_services().access.owners.list_owners()) if viewer.admin else (),
-        may_delete=viewer.session and can_delete_discovered_certificate(viewer, discovered),
+        may_delete=bool(viewer.session) and can_delete_discovered_certificate(viewer, discovered),
         may_ignore=viewer.has_scope(Scope.UPDATE)
         and viewer.session
         and not (discovered.ours or discovered.partly or discovered.protected_by),

@@ -80,8 +80,8 @@ async def show_endpoint_page(viewer: Viewer, form: Form, error: BaseException | 
         failure=error,
         entry=status,
         find_certificate_id=partial(find_visible_certificate_id, viewer),
-        may_update=viewer.session and can_change_endpoint(viewer, Scope.UPDATE, status.endpoint),
-        may_remove=viewer.session and can_change_endpoint(viewer, Scope.DELETE, status.endpoint),
+        may_update=bool(viewer.session) and can_change_endpoint(viewer, Scope.UPDATE, status.endpoint),
+        may_remove=bool(viewer.session) and can_change_endpoint(viewer, Scope.DELETE, status.endpoint),
     )
 
 

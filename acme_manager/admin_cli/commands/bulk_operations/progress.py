@@ -31,7 +31,7 @@ def print_operation(session: Session, operation: JsonObject) -> None:
             ("Waiting for a host", operation["waiting_for_host"] or None),
             ("Not yet deployed", operation.get("unserved")),
             ("Not revoked", operation.get("spared")),
-            ("Drill", drill and _describe_drill(drill)),
+            ("Drill", _describe_drill(drill) if drill else None),
             ("Started", format_time_with_distance(operation.get("started_at"))),
             ("Started by", operation.get("created_by")),
             ("Estimated end", format_time_with_distance(operation.get("estimated_end"))),

@@ -109,8 +109,11 @@ def show_entry(session: Session, entry_id: str) -> None:
             ("Names", entry["names"]),
             ("Owner", format_owner(entry.get("owner"))),
             ("Status", color_by_severity(entry["status"], entry["severity"])),
-            ("Managed as", entry["managed_certificate"] and format_id(entry["managed_certificate"]["id"])),
-            ("Ignored", ignored and f"by {ignored['by']} until {format_time(ignored['until'])}: {ignored['reason']}"),
+            ("Managed as", format_id(entry["managed_certificate"]["id"]) if entry["managed_certificate"] else None),
+            (
+                "Ignored",
+                f"by {ignored['by']} until {format_time(ignored['until'])}: {ignored['reason']}" if ignored else None,
+            ),
             ("Issuer", entry["issuer"]),
             ("Serial", entry["serial"]),
             ("Key", entry["key_type"]),

@@ -44,9 +44,11 @@ _COLUMNS: Columns = {
 }
 _ADDRESS_COLUMNS: Columns = {
     "Address": "address",
-    "Names": lambda result: result["certificate"] and result["certificate"]["names"],
-    "Issuer": lambda result: result["certificate"] and result["certificate"]["issuer"],
-    "Expires": lambda result: result["certificate"] and format_relative_time(result["certificate"]["not_after"]),
+    "Names": lambda result: result["certificate"]["names"] if result["certificate"] else None,
+    "Issuer": lambda result: result["certificate"]["issuer"] if result["certificate"] else None,
+    "Expires": lambda result: (
+        format_relative_time(result["certificate"]["not_after"]) if result["certificate"] else None
+    ),
     "Error": "error",
 }
 

@@ -183,7 +183,8 @@ def _describe_host_setup(host: str, installed: InstalledCertificate, certificate
         return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
     if served.ok and not installed.lacks_chain:
         port = installed.check.partition("/")[0].rpartition(":")[2]
-        return HostSetupStatus(host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'}")
+        location = f" on :{port}" if port else ""
+        return HostSetupStatus(host=host, severity=Severity.GOOD, state=f"installed · serving{location}")
     advice = (
         "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
     )

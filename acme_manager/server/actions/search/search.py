@@ -135,7 +135,7 @@ async def _collect_host_candidates(viewer: Viewer, query: GlobalQuery) -> Search
         if installed is None:
             continue
         name = host.report.host
-        is_holder = query.identifiers and any(holds_version(entry, query.identifiers) for entry in installed)
+        is_holder = bool(query.identifiers) and any(holds_version(entry, query.identifiers) for entry in installed)
         detail = omit_default_owner(host.owner) if viewer.sees_all else ""
         hit = SearchHit(id=host.key, title=name, link=build_host_page_url(host.owner, name), detail=detail)
         candidates.append((query_words if is_holder else name.casefold(), hit))

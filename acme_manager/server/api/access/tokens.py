@@ -428,7 +428,7 @@ def _add_token_etag(response: Response, token: Token) -> Response:
 
 
 def _build_token_with_secret_response(token: Token, bearer: str) -> TokenWithSecretResponse:
-    until = token.renewal and token.renewal.until
+    until = token.renewal.until if token.renewal else None
     return build_struct_from_attributes(
         TokenWithSecretResponse,
         token,

@@ -22,7 +22,7 @@ def require_isolated_test_copy(config: Config, flags: Flags) -> None:
     }
     if KUBERNETES_HOST_VARIABLE not in os.environ:  # the chart names only the pods of the same release
         conflicts["-ring.join-members"] = parse_seeds_from_flags(flags)
-        conflicts["storage.embedded.members"] = config.embedded and config.embedded.members
+        conflicts["storage.embedded.members"] = config.embedded.members if config.embedded else None
     names = [name for name, value in conflicts.items() if value]
     if names:
         raise make_setting_error(

@@ -151,7 +151,7 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
             "(only supported with Vault storage), set -ring.memberlist.bind-addr=0.0.0.0 and "
             f"-ring.instance-addr=PUBLIC_ADDRESS{location_hint}."
         )
-    is_ready = own_addresses and not missing_files and (flags_saved or not flags_to_add)
+    is_ready = bool(own_addresses) and not missing_files and (flags_saved or not flags_to_add)
     if is_ready and offer_to_start_service(places, SettingPrompter()):
         print("The server is running and joining the cluster.")
     else:

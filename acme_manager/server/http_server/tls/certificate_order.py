@@ -52,7 +52,7 @@ class ApiCertificateInstaller:
     @property
     def _local_copy_path(self) -> Path | None:
         folder = self.settings.common.rootpath_certificate
-        return folder and folder / _LOCAL_COPY_FILE_NAME
+        return folder / _LOCAL_COPY_FILE_NAME if folder else None
 
     def install_local_copy(self) -> None:
         """Serve the certificate that this node had before its start, if the certificate matches the server's key."""

@@ -225,7 +225,8 @@ class ServerTlsManager(Reconfigurable):
 
     def _compute_reload_key(self, credentials: ServerTlsCredentials) -> tuple[object, ...]:
         """Return a value that changes whenever a certificate must be issued or loaded again."""
-        return (*credentials.file_state, credentials.chain and compute_rotation_period_start(self._clock.now()))
+        period_start = compute_rotation_period_start(self._clock.now()) if credentials.chain else None
+        return (*credentials.file_state, period_start)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

@@ -35,7 +35,7 @@ def find_credentials_fix(
             return None
         provider = get_dns_provider(context, certificate)
         link = build_credentials_link(context.settings.config, guess_dns_zone(uncovered[0]), provider)
-        return link and Fix(link.page, "Set up DNS credentials", read_only_page="dns")
+        return Fix(link.page, "Set up DNS credentials", read_only_page="dns") if link else None
     if condition.cause != "credentials" and condition.runbook_key != "DNS provider unavailable":
         return None
     statuses = {name: context.dns_status.get_status(name) for name in list_required_credentials(context, certificate)}

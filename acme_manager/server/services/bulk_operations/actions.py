@@ -187,9 +187,8 @@ class BulkOperations:
                 )
                 skipped = build_manual_step_warnings(await list_manual_steps(self.deps.state, draft))
                 reasons = "; ".join([*skipped, *await tracker.describe_unmatched_serials()])
-                raise InvalidRequest(
-                    f"there is nothing to do for this selection{reasons and f': {reasons}'}{suggestion}"
-                )
+                explanation = f": {reasons}" if reasons else ""
+                raise InvalidRequest(f"there is nothing to do for this selection{explanation}{suggestion}")
             tracker.check_serials_unambiguous()
             tracker.check_target_issuer_allowed(self.previewer.authorization)
             self._check_all_nodes_support(draft)
@@ -236,14 +235,14 @@ class BulkOperations:
 
     def _check_all_nodes_support(self, draft: BulkOperation) -> None:
         """Raise Conflict for an operation that older nodes could not share, or would undo as leaders."""
-        required_formats = {
-            "moving certificates to another issuer": draft.kind is BulkOperationKind.MOVE and formats.ISSUER_MOVES,
-            "changing the key type": draft.new_key_type and formats.SCHEDULED_BULK_OPERATIONS,
-            "spreading an operation over days": draft.until and formats.SCHEDULED_BULK_OPERATIONS,
-            "a drill": draft.share and formats.SCHEDULED_BULK_OPERATIONS,
-        }
-        for feature, format in required_formats.items():
-            if format and self.deps.ring.get_data_format() < format:
+        features = (
+            ("moving certificates to another issuer", draft.kind is BulkOperationKind.MOVE, formats.ISSUER_MOVES),
+            ("changing the key type", bool(draft.new_key_type), formats.SCHEDULED_BULK_OPERATIONS),
+            ("spreading an operation over days", bool(draft.until), formats.SCHEDULED_BULK_OPERATIONS),
+            ("a drill", bool(draft.share), formats.SCHEDULED_BULK_OPERATIONS),
+        )
+        for feature, is_used, first_format in features:
+            if is_used and self.deps.ring.get_data_format() < first_format:
                 raise Conflict(
                     f"{feature} is not possible until every node runs this version of ACME Manager: upgrade the other "
                     "nodes, then retry"

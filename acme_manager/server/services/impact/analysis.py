@@ -142,7 +142,7 @@ class ImpactAnalyzer:
         if not verdict.lost_names:
             effect = "Its peers may reject the new certificate."
         now = self.deps.clock.now()
-        loses_only_names = verdict.lost_names and all(flaw.names for flaw in verdict.flaws)
+        loses_only_names = bool(verdict.lost_names) and all(flaw.names for flaw in verdict.flaws)
         dependents = []
         for holder in holders:
             dependent = holder.to_dependent(effect, holder.get_earliest_expiry(now) if holder.is_manual_copy else now)

@@ -87,7 +87,9 @@ class OrderRecord:
         """Return a copy with the CSR of the caller's latest request, if the key is the caller's."""
         if not requested.csr:
             return self
-        fallback_request = self.fallback_request and replace(self.fallback_request, quoted_csr=requested.quoted_csr)
+        fallback_request = (
+            replace(self.fallback_request, quoted_csr=requested.quoted_csr) if self.fallback_request else None
+        )
         return attrs.evolve(self, csr=parse_csr(requested.csr).der, fallback_request=fallback_request)
 
 

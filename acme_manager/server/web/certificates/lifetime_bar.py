@@ -29,8 +29,8 @@ class CertificateLifetimeBar:
             return round(TIMELINE_LENGTH * timeline.get_relative_position(at))
 
         self.now = to_bar_position(timeline.now)
-        self.window = timeline.window and tuple(map(to_bar_position, timeline.window))
-        self.planned = timeline.planned and to_bar_position(timeline.planned)
+        self.window = tuple(map(to_bar_position, timeline.window)) if timeline.window else None
+        self.planned = to_bar_position(timeline.planned) if timeline.planned else None
         if timeline.now >= timeline.expiry:
             self.state = "over"
         elif timeline.window is None:

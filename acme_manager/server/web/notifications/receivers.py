@@ -114,7 +114,7 @@ async def show_receiver_form(viewer: Viewer, form: Form, error: BaseException | 
     return await render_page(
         "receiver_form.html",
         viewer,
-        edited=edited and build_receiver_response(edited),
+        edited=build_receiver_response(edited) if edited else None,
         receiver_type=receiver_type,
         type_labels=TYPE_LABELS,
         form=form,

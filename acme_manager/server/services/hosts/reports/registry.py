@@ -182,7 +182,7 @@ class HostReportRegistry:
             )
             senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MAX_SENDERS_PER_HOST:]
             is_unchanged = (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders)
-            is_agent_back = previous.disconnected_at and all(visible)
+            is_agent_back = bool(previous.disconnected_at) and all(visible)
             if is_unchanged and not is_agent_back and abs(new.at - oldest_report_time) < _REFRESH_INTERVAL_MS:
                 return
             new = replace(new, redeliver=previous.redeliver, setbacks=previous.setbacks)

@@ -504,7 +504,7 @@ def get_agent_request_deadline(installed: InstalledCertificate) -> datetime | No
     An agent requests an accidentally deleted certificate immediately, and an imported certificate once it is due.
     """
     end = installed.served.end if installed.listed and installed.served else None
-    return end and end - _AGENT_REQUEST_MARGIN
+    return end - _AGENT_REQUEST_MARGIN if end else None
 
 
 def build_host_alert_key(owner: str, name: str) -> str:
