@@ -143,7 +143,7 @@ class PlanExecutor:
         try:
             await self._handlers_by_action[step.action](step)
         except KeyRefused as refusal:
-            if self.context.config.common.certificate_keyfile_no_generate:
+            if self.context.common.certificate_keyfile_no_generate:
                 advice = (
                     "the agent can't generate a new key, because certificate_keyfile_no_generate is set: replace the "
                     "key file, then reload the agent"
@@ -187,10 +187,10 @@ class PlanExecutor:
     async def _delete_on_server_and_host(self, step: PlannedStep) -> None:
         assert step.server_certificate is not None
         await self.context.server_client.delete_certificate(
-            step.server_certificate, revoke=self.context.config.common.revoke_on_delete
+            step.server_certificate, revoke=self.context.common.revoke_on_delete
         )
         self.context.metrics.count_certificate_operation(step.server_certificate.issuer, "deleted")
-        await self._installer.remove_local_files(step, revoked=self.context.config.common.revoke_on_delete)
+        await self._installer.remove_local_files(step, revoked=self.context.common.revoke_on_delete)
 
     @cached_property
     def _installer(self) -> CertificateInstaller:

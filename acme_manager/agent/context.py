@@ -6,10 +6,11 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.common.ports.clock import Clock
 
@@ -25,6 +26,16 @@ class RunContext(msgspec.Struct, frozen=True):
     forced: bool = False
 
     @property
+    def common(self) -> CommonSection:
+        """The section `common` of the configuration."""
+        return self.config.common
+
+    @property
+    def state(self) -> AgentState:
+        """The agent's current state. Changes go through `state_file`."""
+        return self.state_file.state
+
+    @property
     def unix_now(self) -> float:
         """The current time in Unix seconds."""
         return self.clock.now().timestamp()
@@ -37,5 +48,5 @@ class RunContext(msgspec.Struct, frozen=True):
     def certificate_files(self, identity: str) -> CertificateFiles:
         """Return a certificate's files on this host."""
         return CertificateFiles(
-            common=self.config.common, identity=identity, configured=self.config.certificates_by_identity.get(identity)
+            common=self.common, identity=identity, configured=self.config.certificates_by_identity.get(identity)
         )

@@ -11,7 +11,7 @@ _DEFERRED_REVOCATION_REASON = "the replaced version is revoked once the new vers
 
 def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
     """Return the rows that `-dry-run` prints, each with an action, a certificate and a reason."""
-    common = prepared.context.config.common
+    common = prepared.context.common
     rows = [
         {"action": str(step.action), "certificate": step.identity, "reason": _describe_step(step, common)}
         for step in prepared.steps

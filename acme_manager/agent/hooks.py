@@ -56,13 +56,13 @@ class HookRunner:
     @property
     def common(self) -> CommonSection:
         """The `common` section of the configuration, which has the hook settings."""
-        return self.context.config.common
+        return self.context.common
 
     @property
     def due_deployments(self) -> LocalDeployments:
         """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
         deployments = select_due_deployments(
-            self.context.state_file.state.deliveries, self.context.unix_now, forced=self.context.forced
+            self.context.state.deliveries, self.context.unix_now, forced=self.context.forced
         )
         return {
             identity: deployment
@@ -106,16 +106,14 @@ class HookRunner:
         The arguments are those of `update_deployments_after_verification`.
         """
         await self._save_deployments(
-            update_deployments_after_verification(
-                self.context.state_file.state.deliveries, faults, serving_other_certificate
-            )
+            update_deployments_after_verification(self.context.state.deliveries, faults, serving_other_certificate)
         )
         return {
             identity: (
                 f"{_add_log_advice(deployment.why) if identity in serving_other_certificate else deployment.why}; "
                 f"post_cmd_run is retried after {datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
             )
-            for identity, deployment in self.context.state_file.state.deliveries.items()
+            for identity, deployment in self.context.state.deliveries.items()
             if not deployment.served
             and deployment.is_in_backoff(self.context.unix_now)
             and not deployment.may_hook_be_running(self.context.unix_now, self.common.post_cmd_timeout)
@@ -128,7 +126,7 @@ class HookRunner:
         self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
     ) -> list[str]:
         """Run a command and return its errors. The attempt is recorded first, as the command may stop this agent."""
-        previous = {identity: self.context.state_file.state.deliveries[identity] for identity in hooks_by_identity}
+        previous = {identity: self.context.state.deliveries[identity] for identity in hooks_by_identity}
         if command is not None:
             await self._save_deployments(
                 {
@@ -151,7 +149,7 @@ class HookRunner:
         self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
     ) -> list[str]:
         """Retry a failed command with the previous versions, and return a message if the rollback stays in place."""
-        deployments = self.context.state_file.state.deliveries
+        deployments = self.context.state.deliveries
         suspects = [identity for identity in hooks_by_identity if not deployments[identity].blameless]
         rolled_back: dict[str, PemBundle] = {}
         for identity in suspects:
@@ -165,7 +163,7 @@ class HookRunner:
         ):
             for identity, parts in rolled_back.items():
                 await undo_rollback(identity, parts, self.context)
-            deployments = self.context.state_file.state.deliveries
+            deployments = self.context.state.deliveries
             await self._save_deployments(
                 {identity: attrs.evolve(deployments[identity], blameless=True) for identity in rolled_back}
             )
@@ -219,7 +217,7 @@ async def explain_unusable_rollback_target(previous_pem: str, entry: Certificate
     revoked = None
     with suppress(ServerUnavailable):
         revoked = await context.server_client.is_version_revoked(entry, hash_pem_text(previous_pem))
-    return "is revoked" if revoked or (revoked is None and context.config.common.revoke_on_update) else ""
+    return "is revoked" if revoked or (revoked is None and context.common.revoke_on_update) else ""
 
 
 async def roll_back_certificate(identity: str, context: RunContext) -> PemBundle | None:
@@ -318,7 +316,7 @@ async def revoke_replaced_versions(
     problems: list[str] = []
     server_client = context.server_client
     state_file = context.state_file
-    if not context.config.common.revoke_on_update:
+    if not context.common.revoke_on_update:
         return problems
     for identity, entry in state_file.entries.items():
         deployment = state_file.state.deliveries.get(identity)
@@ -355,7 +353,7 @@ async def revoke_replaced_versions(
 def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context: RunContext) -> bool:
     """Return whether a destination, or another host with this folder, may still have an earlier version."""
     configured = context.config.certificates_by_identity.get(identity)
-    state = context.state_file.state
+    state = context.state
     destinations = configured.destinations if configured else ()
     deliveries = [state.get_destination_delivery(name, identity) for name in destinations]
     active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > context.unix_now)

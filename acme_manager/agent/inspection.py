@@ -119,8 +119,8 @@ def _describe_config_reference(location: str) -> str:
 
 async def _find_destination_still_serving(identity: str, context: RunContext) -> str:
     """Return the name of a destination that got this certificate from the agent and still serves it, or empty."""
-    state = context.state_file.state
-    common = context.config.common
+    state = context.state
+    common = context.common
     for destination in context.config.destinations.values():
         if destination.check and state.get_destination_delivery(destination.name, identity).has:
             with suppress(OSError, ValueError):

@@ -42,7 +42,7 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def failed_commands(self) -> Mapping[str, str]:
         """Why the last `post_cmd_run` failed, by certificate identity."""
-        deployments = self.context.state_file.state.deliveries if self.context.config.common.cmd_enabled else {}
+        deployments = self.context.state.deliveries if self.context.common.cmd_enabled else {}
         return {
             identity: deployment.why
             for identity, deployment in deployments.items()
@@ -52,7 +52,7 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def manual_actions(self) -> Mapping[str, str]:
         """The problems that an administrator has to resolve, by certificate identity."""
-        common = self.context.config.common
+        common = self.context.common
         configured = self.context.config.certificates_by_identity
         file_clashes = {} if common.certificate_dir is None else find_file_name_collisions(common, configured)
         blocked = {step.identity: step.reason for step in self.steps if step.blocked}

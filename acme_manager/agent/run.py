@@ -305,7 +305,7 @@ class AgentRunner:
             forced=context.forced,
             backup_enabled=backup is not None and config.common.certificate_backup,
         )
-        config_listings = context.state_file.state.configurations
+        config_listings = context.state.configurations
         inspect_host = partial(
             add_local_host_state,
             plan_input,
@@ -450,7 +450,7 @@ class AgentRunner:
 
     async def _renew_and_save_credentials(self, context: RunContext) -> list[str]:
         """Renew the API token if that is due, save the token and the nodes' addresses, and return the problems."""
-        folder = context.config.common.certificate_dir
+        folder = context.common.certificate_dir
         await self.renewed_token.renew_token_if_due(context.server_client)
         token_error = await trio.to_thread.run_sync(self.renewed_token.save, folder)
         await trio.to_thread.run_sync(save_node_urls, folder, context.server_client)
@@ -489,7 +489,7 @@ class AgentRunner:
         with suppress(OSError, ValueError):
             # The previous pass may have ended after this run began.
             await prepared.context.state_file.reload_from_disk()
-        async with self.open_server_client(prepared.context.config.common) as server_client:
+        async with self.open_server_client(prepared.context.common) as server_client:
             delivery_pass = self.create_delivery_pass(replace(prepared.context, server_client=server_client))
             statuses = await delivery_pass.deliver_and_verify_all()
             if not delivery_pass.errors:
@@ -575,9 +575,9 @@ class AgentRunner:
                 context.unix_now,
                 addresses=verification.addresses,
             ),
-            foreign=tuple(self.verifier.prober.unmanaged) if context.config.common.discover else (),
+            foreign=tuple(self.verifier.prober.unmanaged) if context.common.discover else (),
             undone=tuple(map(sanitize_report_text, open_problems[:MAX_UNDONE_ITEMS])),
-            crls=await self.trust_files.list_crls_for_report(context.config.common.certificate_dir),
+            crls=await self.trust_files.list_crls_for_report(context.common.certificate_dir),
         )
         self.reporter.last = report
         await self.reporter.send_report_if_due(context.server_client, report, context.unix_now)

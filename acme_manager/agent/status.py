@@ -59,14 +59,13 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
     """
     async with runner.prepare_run(read_only=True) as prepared:
         context = prepared.context
-        state = context.state_file.state
+        state = context.state
         verification = await runner.verifier.verify_deployments(
             context.config, prepared.identities_to_verify, context.server_time, failed_reloads=prepared.failed_commands
         )
         to_do = {**prepared.manual_actions, _THIS_HOST: "; ".join(_list_host_problems(prepared))}
         crls = {
-            trust_files_identity(crl.issuer): crl
-            for crl in await find_most_urgent_crls(context.config.common.certificate_dir)
+            trust_files_identity(crl.issuer): crl for crl in await find_most_urgent_crls(context.common.certificate_dir)
         }
         for name, crl in crls.items():
             warning = format_crl_expiry_warning(
@@ -95,7 +94,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
 def _compute_status_exit_code(
     prepared: PreparedRun, selected: Collection[str], with_problems: Collection[str], *, whole_host: bool
 ) -> int:
-    state = prepared.context.state_file.state
+    state = prepared.context.state
     if isinstance(prepared.plan_input.server, FailedServerQuery):
         return UNREACHABLE
     if state.command_failed and (whole_host or any(_has_failed_command(state, identity) for identity in selected)):
@@ -120,11 +119,11 @@ def _get_deliveries_by_destination(prepared: PreparedRun, identity: str) -> Mapp
     """Return the state of a certificate's delivery to each of its destinations."""
     configured = prepared.context.config.certificates_by_identity.get(identity)
     destinations = configured.destinations if configured is not None else ()
-    return {name: prepared.context.state_file.state.get_destination_delivery(name, identity) for name in destinations}
+    return {name: prepared.context.state.get_destination_delivery(name, identity) for name in destinations}
 
 
 def _list_host_problems(prepared: PreparedRun) -> Sequence[str]:
-    state = prepared.context.state_file.state
+    state = prepared.context.state
     problems = list(state.problems)
     if _is_next_run_overdue(state, prepared.context.unix_now):
         problems.insert(0, _describe_last_run(state, prepared.context.unix_now))
@@ -198,7 +197,7 @@ def _build_row_from_installed_files(prepared: PreparedRun, identity: str) -> Sta
     if identity in prepared.plan_input.disk:
         with suppress(OSError, ValueError):
             leaf = LeafCertificate.from_pem_chain(
-                get_certificate_paths(prepared.context.config.common, identity).certificate.read_text()
+                get_certificate_paths(prepared.context.common, identity).certificate.read_text()
             )
             days_left = days_until(leaf.ends, prepared.context.clock.now())
             return StatusRow(certificate=identity, names=sorted(leaf.names), days_left=days_left)
@@ -209,7 +208,7 @@ def _compute_tlsa_record_data(prepared: PreparedRun, identity: str) -> str | Non
     """Return the data of the TLSA record for the installed certificate, if that is readable. Blocks."""
     if identity in prepared.plan_input.disk:
         with suppress(OSError, ValueError, UnsupportedAlgorithm):
-            file = PkiFile.read(get_certificate_paths(prepared.context.config.common, identity).certificate)
+            file = PkiFile.read(get_certificate_paths(prepared.context.common, identity).certificate)
             return str(build_recommended_tlsa_record(file.require_certificates()[0]))
     return None
 

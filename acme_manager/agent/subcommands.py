@@ -358,7 +358,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                 f"{identity} still exists on the server, and -client.pull-only changes nothing there: delete the "
                 "certificate in the web UI first"
             )
-        common = executor.context.config.common
+        common = executor.context.common
         entries = executor.context.state_file.entries
         files = get_certificate_paths(common, identity).list_public_paths() if common.certificate_dir else ()
         config_location = await trio.to_thread.run_sync(find_config_file_referencing, files)
@@ -533,7 +533,7 @@ async def renew_imported_certificate(runner: AgentRunner, identity: str) -> tupl
         configured = prepared.context.config.certificates_by_identity[identity]
         if not runner.flags.yes:
             preflight_errors = await server_client.list_preflight_failures(
-                build_request_from_config(configured, prepared.context.config.common)
+                build_request_from_config(configured, prepared.context.common)
             )
             if preflight_errors:
                 raise ImportedRenewalFailed(

@@ -51,7 +51,7 @@ class TrustFileUpdater:
 
         Files of issuers that are no longer configured are updated too, because a service may still use them.
         """
-        common = context.config.common
+        common = context.common
         if common.certificate_dir is None:
             return []
         problems = list[str]()
@@ -161,9 +161,7 @@ async def _remember_retired_roots(context: RunContext, folder: Path, retired_roo
     fingerprints = remembered | {root.fingerprint for root in retired_roots}
     if fingerprints != remembered:
         text = "".join(f"{fingerprint}\n" for fingerprint in sorted(fingerprints))
-        await trio.to_thread.run_sync(
-            _write_world_readable_files, {path: text}, context.config.common.certificate_dir_perm
-        )
+        await trio.to_thread.run_sync(_write_world_readable_files, {path: text}, context.common.certificate_dir_perm)
     return fingerprints
 
 
@@ -175,7 +173,7 @@ async def _install_trust_files(context: RunContext, issuer: str, files: Mapping[
     due = dict.fromkeys((trust_files_identity(issuer), *context.state_file.entries), LocalDeploymentState())
     # Record the deployments first, to survive a crash.
     await context.state_file.apply_change(partial(AgentState.with_deployments, changes=due))
-    await trio.to_thread.run_sync(_write_world_readable_files, changed, context.config.common.certificate_dir_perm)
+    await trio.to_thread.run_sync(_write_world_readable_files, changed, context.common.certificate_dir_perm)
     await context.state_file.apply_change(partial(AgentState.with_hooks_due_on_other_hosts, identities=due))
     _log.info("trust files installed", issuer=issuer, files=", ".join(path.name for path in changed))
 

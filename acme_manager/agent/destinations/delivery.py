@@ -170,7 +170,7 @@ class DestinationDeliveryPass:
         """Verify one destination, and deliver the certificate if that is due and not `held` back by another."""
         key = destination_delivery_key(destination.name, configured.identity)
         program = DestinationProgram(destination, self.runner)
-        state = self.context.state_file.state
+        state = self.context.state
         version = hash_pem_text(parts.certificate)
         delivery = state.get_destination_delivery(destination.name, configured.identity).of(version)
         in_backoff = await self._is_destination_in_backoff(delivery, program)
@@ -277,7 +277,7 @@ class DestinationDeliveryPass:
         """Return the identity of another certificate that keeps replacing this one at a destination, or empty."""
         served_fingerprint = probe_result.fingerprint if probe_result else ""  # a program reports no fingerprint
         for other in self.context.config.certificates:
-            other_delivery = self.context.state_file.state.get_destination_delivery(destination_name, other.identity)
+            other_delivery = self.context.state.get_destination_delivery(destination_name, other.identity)
             if served_fingerprint:
                 took_its_place = other_delivery.has == served_fingerprint
             else:
@@ -294,7 +294,7 @@ class DestinationDeliveryPass:
             csr = await request_csr_from_device(program, configured)
             with suppress(OrderInProgress):
                 await self.context.server_client.update_certificate(
-                    build_request_from_config(configured, self.context.config.common, csr)
+                    build_request_from_config(configured, self.context.common, csr)
                 )
         except AcmeManagerError as error:
             self.errors.append(
@@ -320,7 +320,7 @@ class DestinationDeliveryPass:
         self, destination: Destination, configured: ConfiguredCertificate, probe_result: TlsProbeResult | None
     ) -> bool:
         """Return False if an earlier delivery no longer counts, because the target has passed between entries."""
-        state = self.context.state_file.state
+        state = self.context.state
         if describe_target_conflict(state, self.context.config, destination, configured):
             return False
         is_served = probe_result is not None and probe_result.ok
@@ -328,7 +328,7 @@ class DestinationDeliveryPass:
 
     def _require_own_target(self, destination: Destination, configured: ConfiguredCertificate) -> None:
         """Raise DestinationProgramFailed if a delivery would take or abandon the target of another entry."""
-        conflict = describe_target_conflict(self.context.state_file.state, self.context.config, destination, configured)
+        conflict = describe_target_conflict(self.context.state, self.context.config, destination, configured)
         if conflict:
             raise DestinationProgramFailed(conflict, DeliveryFailureCause.CREDENTIALS)
 
@@ -336,7 +336,7 @@ class DestinationDeliveryPass:
         self, configured: ConfiguredCertificate, parts: PemBundle, program: DestinationProgram
     ) -> None:
         """Raise DestinationProgramFailed for a known incompatibility, unless an earlier delivery succeeded."""
-        delivery = self.context.state_file.state.get_destination_delivery(program.destination.name, configured.identity)
+        delivery = self.context.state.get_destination_delivery(program.destination.name, configured.identity)
         device = program.destination
         if delivery.has:
             return
@@ -392,7 +392,7 @@ class DestinationDeliveryPass:
 def _build_payload(
     context: RunContext, destination: Destination, configured: ConfiguredCertificate, parts: PemBundle
 ) -> Mapping[str, object]:
-    target = get_target(context.state_file.state, destination, configured)
+    target = get_target(context.state, destination, configured)
     return build_program_payload(context.config, configured, parts, target)
 
 

@@ -59,7 +59,7 @@ class CertificateFetcher:
         )
         if step.identity in self.context.state_file.entries:
             await self.context.state_file.update_entry(
-                step.identity, asked=digest_configured_settings(self.context.config.common, configured)
+                step.identity, asked=digest_configured_settings(self.context.common, configured)
             )
         if not self.installer.installs_files(step.identity) or configured.device_key:
             return

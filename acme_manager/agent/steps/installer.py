@@ -113,7 +113,7 @@ class CertificateInstaller:
         backed_up = on_device or await self._back_up_certificate(step, stored, key)
         if on_device or not self.installs_files(step.identity):
             await self._write_state_entry(step, metadata, metadata.fingerprint, ())
-            if backed_up and self.context.config.common.certificate_dir is not None:
+            if backed_up and self.context.common.certificate_dir is not None:
                 pending_key_path = self.context.certificate_files(step.identity).paths.pending_key
                 await trio.to_thread.run_sync(partial(pending_key_path.unlink, missing_ok=True))
         else:
@@ -131,7 +131,7 @@ class CertificateInstaller:
         """
         if self.context.config.only_installs(step.identity):
             return True
-        if self.backup is None or not self.context.config.common.certificate_backup:
+        if self.backup is None or not self.context.common.certificate_backup:
             return False
         try:
             await self.backup.save(stored, key)
@@ -164,7 +164,7 @@ class CertificateInstaller:
 
     async def change_files_and_queue_hooks(self, step: PlannedStep, change_files: Callable[[], T]) -> T:
         """Change a certificate's files. The pending deployment is recorded first, so that a crash can't lose it."""
-        previous_deployment = self.context.state_file.state.deliveries.get(step.identity)
+        previous_deployment = self.context.state.deliveries.get(step.identity)
         await self.context.state_file.apply_change(
             lambda state: state.with_deployments({step.identity: LocalDeploymentState()})
         )
@@ -205,7 +205,7 @@ class CertificateInstaller:
         self, step: PlannedStep, metadata: Certificate, installed_fingerprint: str, files: tuple[str, ...]
     ) -> None:
         previous_entry = self.context.state_file.entries.get(step.identity)
-        common = self.context.config.common
+        common = self.context.common
         settings_digest = "" if previous_entry is None else previous_entry.asked
         if step.configured is not None and not find_differing_fields(common, step.configured, metadata):
             settings_digest = digest_configured_settings(common, step.configured)

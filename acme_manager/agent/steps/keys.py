@@ -41,7 +41,7 @@ class PrivateKeyProvider:
         certificates that could not be installed afterwards.
         """
         configured = require_configured_certificate(step)
-        common = self.context.config.common
+        common = self.context.common
         if configured.device_key:
             return ""
         if self.installer.installs_files(step.identity):
@@ -93,6 +93,6 @@ class PrivateKeyProvider:
     def _install_blockers(self) -> Mapping[str, str]:
         """The reasons why certificates can't be installed, by identity."""
         return {
-            **find_file_name_collisions(self.context.config.common, self.context.config.certificates_by_identity),
+            **find_file_name_collisions(self.context.common, self.context.config.certificates_by_identity),
             **self.refusal_reasons,
         }

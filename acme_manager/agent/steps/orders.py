@@ -46,7 +46,7 @@ class CertificateOrderer:
         configured = require_configured_certificate(step)
         key = await self.keys.obtain_order_key(step)
         params = await self.build_order_params(configured, key)
-        may_change_key = not (step.new_key or self.context.config.common.certificate_keyfile_no_generate)
+        may_change_key = not (step.new_key or self.context.common.certificate_keyfile_no_generate)
         try:
             stored = await self.context.server_client.create_certificate(params, refuse_revoked_key=may_change_key)
         except ServerRejectedRequest as refusal:
@@ -76,7 +76,7 @@ class CertificateOrderer:
         """Order a new version with the configured settings, and store the result."""
         configured = require_configured_certificate(step)
         key = await self.keys.obtain_order_key(step)
-        revoke = self.context.config.common.revoke_on_update and not step.revocation_skip_reason
+        revoke = self.context.common.revoke_on_update and not step.revocation_skip_reason
         if revoke and self.installer.installs_files(step.identity) and step.server_certificate:
             installed = (await self.installer.read_installed_files(step)).certificate
             if installed:
@@ -134,4 +134,4 @@ class CertificateOrderer:
             self.failed_orders[configured.identity] = replace(retry_state, csr=csr)
         else:
             csr = build_base64_csr(key, configured.domain, configured.san)
-        return build_request_from_config(configured, self.context.config.common, csr)
+        return build_request_from_config(configured, self.context.common, csr)

@@ -159,7 +159,9 @@ def _read_storage_section(
         vault = context.read_section(
             ("storage", "vault"), raw_vault, VaultConfig, partial(_check_retry_wait_range, section=VaultConfig)
         )
-        return with_vault_variables(vault, environ, context.errors, warnings) if vault else None, None
+        if vault is not None:
+            vault = with_vault_variables(vault, environ, context.errors, warnings)
+        return vault, None
     if storage.get("vault") is not None:
         context.add_error(
             ("storage", "embedded"),

@@ -40,7 +40,7 @@ class AcmeClientRegistry(AcmeClientAdministration):
     """The ACME server's tables. They need no service, so they are created before the services that query them."""
 
     def __init__(self, deps: NodeDeps) -> None:
-        self._settings = deps.context.settings
+        self._settings = deps.settings
         self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
         self.ca_metadata = deps.collections.open(ACME_CA_METADATA)

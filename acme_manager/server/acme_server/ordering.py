@@ -181,7 +181,7 @@ class AcmeOrderService:
         `client` is the client program, and `address` its IP address. `issuer` is empty if the request names none.
         Raises AcmeProblem, InvalidRequest, StorageUnavailable.
         """
-        await self.services.certificates.actions.take_over.wait_until_loaded()
+        await self.services.certificates.actions.wait_until_all_current()
         token = self.require_authorized_token(account, Scope.CREATE)
         names = parse_order_identifiers(payload.get("identifiers"))
         account = replace(account, owner=token.username)  # the token's username may have changed
@@ -253,7 +253,7 @@ class AcmeOrderService:
         The order's certificate is determined only now: another certificate may have been issued since the order was
         created, or the existing certificate may have a different key type.
         """
-        await self.services.certificates.actions.take_over.wait_until_loaded()
+        await self.services.certificates.actions.wait_until_all_current()
         token = self.require_authorized_token(account, Scope.CREATE)
         csr_text = _convert_csr_to_api_format(csr)
         await self._check_csr_key_allowed(csr_text)

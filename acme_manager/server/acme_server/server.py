@@ -309,7 +309,7 @@ class AcmeRevocationHandler:
                 "the revocation request must be signed with the certificate's private key, or with an ACME account "
                 "('kid')",
             )
-        await self.services.certificates.actions.take_over.wait_until_loaded()
+        await self.services.certificates.actions.wait_until_all_current()
         version = await self._find_stored_version(leaf) or await self._rebuild_version_from_order(leaf, account)
         if version is None or version.stored is None:
             message = (

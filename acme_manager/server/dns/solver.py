@@ -350,6 +350,8 @@ class Dns01Solver:
         providers: Mapping[DnsProviderBinding, DnsProviderWithTiming],
     ) -> None:
         self._factory = factory
+        self._record_state = factory.record_state
+        self._value_slots = factory.record_state.value_slots
         self._dns_challenge = name
         self._owner = owner
         self._writer = TxtRecordWriter(
@@ -371,7 +373,7 @@ class Dns01Solver:
         With credentials that depend on the zone, this is known only once an order has been placed.
         """
         deadline = trio.current_time() + DEFAULT_ORDER_TIMEOUT_SECONDS / 2
-        for binding, rate_limiter in self._factory.record_state.rate_limiters.items():
+        for binding, rate_limiter in self._record_state.rate_limiters.items():
             if self._dns_challenge != (binding.credentials or binding.provider):
                 continue
             blocked_error = rate_limiter.get_error_if_blocked_until(deadline)
@@ -465,10 +467,10 @@ class Dns01Solver:
                 if isinstance(provider, PluginDnsProvider):
                     await stack.enter_async_context(provider.open_session_scope())
                     if provider.max_values_per_name:
-                        self._factory.record_state.value_slots.max_values_by_provider.setdefault(
+                        self._value_slots.max_values_by_provider.setdefault(
                             get_provider_binding(record), provider.max_values_per_name
                         )
-            batch = await stack.enter_async_context(self._factory.record_state.value_slots.reserve_slots(txt_records))
+            batch = await stack.enter_async_context(self._value_slots.reserve_slots(txt_records))
             try:
                 async with self._add_zone_diagnosis_to_errors(batch):
                     written = await map_concurrently(
@@ -476,9 +478,7 @@ class Dns01Solver:
                     )
                     present = [record for record in written if record is not None]
                     propagation = await self._wait_for_propagation(present, write_errors)
-                await self._factory.record_state.value_slots.learn_limits_and_wait_for_cache_expiry(
-                    present, propagation
-                )
+                await self._value_slots.learn_limits_and_wait_for_cache_expiry(present, propagation)
                 propagated = {
                     record.place
                     for record, written_record in zip(batch, written, strict=True)
@@ -590,7 +590,7 @@ class Dns01Solver:
 
     async def _release_and_remove_records(self, records: Sequence[TxtRecord]) -> None:
         for record in records:
-            self._factory.record_state.ref_counts.remove_reference(record)
+            self._record_state.ref_counts.remove_reference(record)
         if not self._factory.is_leader():
             return  # the new leader has taken over the order, and may need the same records
         async with run_in_background() as nursery:

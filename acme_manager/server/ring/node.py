@@ -246,9 +246,7 @@ class Ring(Cluster):
 
     @override
     def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
-        return (
-            None if self.message_transport.envelope.keyring.accepts_plaintext else self.get(f"member/{member}/{name}")
-        )
+        return None if self.message_transport.accepts_plaintext else self.get(f"member/{member}/{name}")
 
     @override
     def get_latest_stamp(self) -> str:
@@ -396,7 +394,7 @@ class Ring(Cluster):
         fence = self.fence
         return {
             "ready": self.ready.is_set(),
-            "encrypted": not self.message_transport.envelope.keyring.accepts_plaintext,
+            "encrypted": not self.message_transport.accepts_plaintext,
             "unencrypted_and_reachable": self.is_unencrypted_and_reachable,
             "term": self.election.leader_term(),
             "leader_term": fence.term if fence is not None else None,
@@ -464,7 +462,7 @@ class Ring(Cluster):
     @property
     def is_unencrypted_and_reachable(self) -> bool:
         """Whether anyone can join: plaintext is accepted, and other hosts can reach the gossip address."""
-        return self.message_transport.envelope.keyring.accepts_plaintext and not self.settings.address.is_loopback
+        return self.message_transport.accepts_plaintext and not self.settings.address.is_loopback
 
     @override
     def explain_why_not_writable(self) -> Unavailable:

@@ -222,6 +222,11 @@ class GossipMessageTransport:
         self.rejections = RejectedInputCounters()
         self._transport = transport
 
+    @property
+    def accepts_plaintext(self) -> bool:
+        """Whether unencrypted messages are accepted, so that senders are not authenticated."""
+        return self.envelope.keyring.accepts_plaintext
+
     def send_packet(self, packet: SendPacket) -> None:
         """Wrap and send a packet. Delivery is not guaranteed."""
         self._transport.send(packet.to, self.envelope.wrap_packet(packet.payload))

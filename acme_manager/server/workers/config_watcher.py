@@ -233,7 +233,7 @@ async def register_config_watcher(
 ) -> None:
     """Register the task that applies configuration changes to these components, in the given order."""
     context = deps.context
-    settings = deps.context.settings
+    settings = deps.settings
     key_replacements = ApiKeyRotationLoader(
         ApiKeyRotationStore(storage, deps.certificate_prefix), deps.collections.open(API_KEY_ROTATIONS), settings
     )

@@ -90,7 +90,7 @@ async def offboard_person(
         )
 
     # A new leader must see every host and certificate, or it would take credentials for unused.
-    await services.certificates.actions.take_over.wait_until_loaded()
+    await services.certificates.actions.wait_until_all_current()
     await services.hosts.changes.load_reports()
     await services.access.freshness.catch_up_with_storage()
     offboarding_request = OffboardingRequest(

@@ -81,7 +81,7 @@ def get_effective_challenge(certificate: Certificate, issuers: IssuerRegistry) -
 async def read_chain_and_versions(certificate_id: CertificateId) -> StoredChainAndVersions:
     """Read the chain and versions with a short timeout, because users often open this page during an outage."""
     certificates = current_services().certificates.actions
-    storage_error = current_services().health.checker.latest.get("storage")
+    storage_error = current_services().health.checker.storage_error
     if storage_error:
         return StoredChainAndVersions(read_error=storage_error)
     errors: dict[str, None] = {}  # an ordered set

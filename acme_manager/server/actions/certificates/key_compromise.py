@@ -66,7 +66,7 @@ async def start_key_replacement(
 
 async def wait_for_lock_out_data() -> None:
     """On a new leader, wait for all certificates and host reports: a lock-out must see every host that it affects."""
-    await current_services().certificates.actions.take_over.wait_until_loaded()
+    await current_services().certificates.actions.wait_until_all_current()
     await current_services().hosts.changes.load_reports()
 
 

@@ -124,7 +124,7 @@ _EXPORT_COLUMNS = (  # scripts rely on the order
 async def make_certificates_csv(entries: Collection[CatalogueEntry]) -> Response:
     """Return certificates as a CSV download with every column."""
     services = current_services()
-    if not services.health.checker.latest.get("storage"):
+    if not services.health.checker.storage_error:
         await services.search.fingerprints.load_missing(entry.certificate for entry in entries)
     # Each entry is freed when it has been sent: freeing all entries at the end would block the event loop.
     unsent = deque(entries)

@@ -34,7 +34,7 @@ async def find_update_faults(caller: Token, params: CertificateParams, current: 
     if ordered is None:
         return DnsFaults()
     try:
-        current_services().certificates.actions.authorization.authorize_certificate(caller, ordered)
+        current_services().certificates.authorization.authorize_certificate(caller, ordered)
     except AcmeManagerError:
         return DnsFaults()  # the edit is refused, or waits for an approval
     return await current_services().preflight.find_dns_faults(caller, attrs.evolve(params, move_to=ordered.moved_to))

@@ -39,7 +39,7 @@ async def search_everything(
     query = parse_global_query(text[:_MAX_QUERY_CHARACTERS])
     if not query.terms:
         return SearchOutcome()
-    coverage = SearchCoverage(current_services().health.checker.latest.get("storage") or "")
+    coverage = SearchCoverage(current_services().health.checker.storage_error or "")
     if len(text) > _MAX_QUERY_CHARACTERS:
         coverage.gaps["The words"] = f"only the first {_MAX_QUERY_CHARACTERS} characters were used. Shorten the search"
     candidates = {SearchKind.PAGE: pages, **await _collect_candidates(viewer, query)}

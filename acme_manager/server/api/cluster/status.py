@@ -136,7 +136,7 @@ def build_cluster_health(status: ClusterStatusView) -> ClusterHealth:
         leader=status.leader or "",
         writable=not write_error,
         write_error=write_error,
-        storage_available=not current_services().health.checker.latest.get("storage"),
+        storage_available=not current_services().health.checker.storage_error,
         voters=status.votes,
         voters_up=status.there,
         quorum=status.needed,

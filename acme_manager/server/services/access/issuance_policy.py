@@ -236,7 +236,7 @@ class CertificateAuthorizer:
     ) -> None:
         """Raise NameNotAllowed if the issuer is restricted, and neither the token nor its team names it."""
         team = self._get_team(owner)
-        config = self.deps.context.settings.issuers.get(issuer)
+        config = self.deps.settings.issuers.get(issuer)
         if config is None or not config.restricted:
             return
         identity = Identities(self.deps).get(ObjectKind.ISSUER, issuer)

@@ -56,7 +56,7 @@ async def _list_possible_owners(state: NodeState) -> Sequence[str]:
     owners = set(state.sources.discovery.list_owners_with_new_certificates())
     entries, _ = await state.sources.discovered_expiry.find_expiring(state.reader.access)
     if entries:
-        owners.update(state.sources.deps.state.certificates.owners(), state.sources.deps.state.teams.keys())
+        owners.update(state.cluster_state.certificates.owners(), state.cluster_state.teams.keys())
     async for entry in CooperativeIterator(entries):
         owners.update(filter(None, (entry.assigned_owner, *(seen.owner for seen in entry.seen))))
     return sorted(owners)

@@ -31,6 +31,7 @@ from acme_manager.server.services.hosts.status.index import HostGroupKey
 from acme_manager.server.services.hosts.status.row import HostRow
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.state.state import ClusterState
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -76,6 +77,11 @@ class NodeState:
         lambda state: OutageForecast(at=state.now.timestamp(), next_start=NEVER), takes_self=True
     )
     has_receiver: OwnerFilter = lambda _owner: True  # a rule may skip costly work for other owners
+
+    @property
+    def cluster_state(self) -> ClusterState:
+        """This node's copy of the certificates, tokens, teams and bulk operations."""
+        return self.sources.deps.state
 
     def is_wanted(self, subject: Subject) -> bool:
         """Return False if nobody will read about a subject. A rule may then skip problems that cause no others."""

@@ -22,7 +22,7 @@ def find_recovering_certificates(state: NodeState, host: HostStatus) -> set[str]
     for deployment in host.problem_deployments:
         if deployment.use is not HostDeploymentStatus.NOT_INSTALLED or deployment.severity is not Severity.BAD:
             continue
-        certificate = state.sources.deps.state.certificates.get(deployment.id.key)
+        certificate = state.cluster_state.certificates.get(deployment.id.key)
         if certificate is None:
             continue
         renewed_at = from_unix_milliseconds(certificate.issued_at)

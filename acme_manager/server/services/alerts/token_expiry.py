@@ -68,7 +68,7 @@ class _ReplacementCandidates:
 
 async def find_expiring_tokens(state: NodeState) -> Iterable[Problem]:
     """Return the tokens that expire soon and have no replacement, the earliest first."""
-    tokens = state.sources.deps.state.token_index
+    tokens = state.cluster_state.token_index
     fetches = state.sources.fetches
     now = state.now
     expiring = []

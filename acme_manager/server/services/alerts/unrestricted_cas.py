@@ -21,7 +21,7 @@ UNRESTRICTED_CA_ALERT_PREFIX = "unrestricted CA "
 async def find_unrestricted_cas(state: NodeState) -> list[Problem]:
     """Return each unrestricted private issuer, with the tokens that can get any name from it."""
     deps = state.sources.deps
-    issuers = deps.context.settings.issuers
+    issuers = deps.settings.issuers
     exposed = [name for name, config in issuers.items() if config.type == VAULT_PKI and not config.restricted]
     if not exposed:
         return []

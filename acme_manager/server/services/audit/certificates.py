@@ -151,7 +151,7 @@ class CertificateAudit:
 
     def record_key_read(self, stored: StoredCertificate, origin: AuditOrigin) -> None:
         """Record that a response of the API contains a certificate's private key."""
-        setting = self._deps.context.settings.common.audit_key_reads
+        setting = self._deps.settings.common.audit_key_reads
         if setting is False:
             return
         count_every_read = setting is True  # by default, only each credential's first read is recorded

@@ -132,7 +132,7 @@ class AuditLog:
 
     def __init__(self, deps: NodeDeps, metrics: AuditMetrics, subjects: AuditSubjects) -> None:
         """Create the log. Entries that storage can't accept yet are buffered in the local certificate directory."""
-        buffer_dir = deps.context.settings.common.rootpath_certificate
+        buffer_dir = deps.settings.common.rootpath_certificate
         node = deps.ring.name
         self._deps = deps
         self._ring = deps.ring

@@ -375,7 +375,7 @@ class BulkOperations:
             if params.to:
                 raise InvalidRequest("'to' is only allowed for operations that move certificates", "to")
             return ""
-        issuers = self.deps.context.settings.issuers
+        issuers = self.deps.settings.issuers
         if params.to not in issuers:
             reason = (
                 f"'{params.to}' is not an issuer{format_did_you_mean(params.to, issuers)}"

@@ -213,7 +213,7 @@ class BulkOperationPreviewer:
         kinds = set(FlawKind)
         if operation.requires_new_keys:
             kinds.remove(FlawKind.COMPROMISED_KEY)
-        target = self.deps.context.settings.issuers.get(operation.to)
+        target = self.deps.settings.issuers.get(operation.to)
         affected = await self.impact.version_checker.preview_renewals(selected, target, kinds)
         return [
             f"{reason}: {format_truncated_name_list(certificate.domain for certificate in certificates)}"
@@ -288,7 +288,7 @@ class BulkOperationPreviewer:
         )
 
     def _build_schedule_warnings(self, operation: BulkOperation, exceeds_requested_days: bool) -> Iterator[str]:
-        common = self.deps.context.settings.common
+        common = self.deps.settings.common
         if operation.until and exceeds_requested_days:
             yield "the CAs' rate limits don't allow finishing within the requested days: see the estimated duration"
         if operation.calm and (common.renewal_windows or common.renewal_freezes):
@@ -314,7 +314,7 @@ class BulkOperationPreviewer:
         certificate_count: int,
         orders_by_bucket: Mapping[RateLimitBucket, int],
     ) -> IssuerPreview:
-        config = self.deps.context.settings.issuers.get(issuer_name)
+        config = self.deps.settings.issuers.get(issuer_name)
         revocation_seconds = certificate_count / _get_max_revocations_per_second(config) if operation.revokes else 0.0
         if operation.kind is BulkOperationKind.REVOKE:
             return IssuerPreview(certificates=certificate_count, seconds=round(revocation_seconds, 1), limit="")
@@ -365,7 +365,7 @@ class BulkOperationPreviewer:
         clients: int,
     ) -> Iterator[str]:
         for name, number in issuers.items():
-            if name not in self.deps.context.settings.issuers and not self.deps.issuers.is_manual(name):
+            if name not in self.deps.settings.issuers and not self.deps.issuers.is_manual(name):
                 yield f"certificates that can't be processed until issuer '{name}' is configured: {number}"
         if operation.kind is BulkOperationKind.MOVE and issuers:
             yield (

@@ -170,7 +170,7 @@ class BulkOperationRunner:
         self.wakeup.notify()
 
     async def _check_operation(self, operation: BulkOperation) -> None:
-        is_target_missing = operation.to and operation.to not in self._deps.context.settings.issuers
+        is_target_missing = operation.to and operation.to not in self._deps.settings.issuers
         # Otherwise nothing would be renewed until the target issuer is back.
         if is_target_missing and operation.state is BulkOperationState.RUNNING:
             operation = await self._operations.change_state(operation.id, BulkOperationState.PAUSED)
@@ -298,7 +298,7 @@ class BulkRevocationQueue:
         return PerIssuerWorkQueue(self._get_max_concurrency)
 
     def _get_max_concurrency(self, issuer: str) -> int:
-        config = self._deps.context.settings.issuers.get(issuer)
+        config = self._deps.settings.issuers.get(issuer)
         if config is None:
             return 1
         if config.type == VAULT_PKI and not config.max_orders:

@@ -105,7 +105,7 @@ class CatalogueRowCache:
 
     def __init__(self, deps: NodeDeps, plans: RenewalPlanner, reports: HostReportRegistry, hosts: HostIndexes) -> None:
         self.state = deps.state
-        self.settings = deps.context.settings
+        self.settings = deps.settings
         self.clock = deps.clock
         self.plans = plans
         self.renewability = deps.renewability

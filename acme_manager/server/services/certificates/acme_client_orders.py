@@ -101,9 +101,7 @@ class AcmeClientOrders:
         state = self.deps.state
         state.require_loaded()
         current = state.certificates.get(certificate_id_from_params(caller, params).key)
-        requested = check_certificate_params(
-            caller, params, self.deps.context.settings.common, self.deps.issuers, current
-        )
+        requested = check_certificate_params(caller, params, self.deps.settings.common, self.deps.issuers, current)
         requested = replace(requested, **acme_fields)
         self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None

@@ -139,6 +139,10 @@ class CertificateService(CertificateReader):
         self._state.require_loaded(id.owner)
         await self._deps.jobs.wait_until_admitted(self.resolve_id(id).key)
 
+    async def wait_until_all_current(self) -> None:
+        """Like `wait_until_current`, for all certificates. Only a new leader has to wait."""
+        await self.take_over.wait_until_loaded()
+
     async def wait_until_request_can_be_validated(self, id: CertificateId) -> None:
         """Like `wait_until_current`, but also wait for all other certificates if a rule for new names depends on them.
 
@@ -151,7 +155,7 @@ class CertificateService(CertificateReader):
         has_new_name = bool(id.name) and not self._store.exists(id)
         has_protected_names = self._state.team_index.has_protected_names
         if team.most_certificates or team.names or has_protected_names or has_new_name:
-            await self.take_over.wait_until_loaded()
+            await self.wait_until_all_current()
 
     async def prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:
         """Do the slow steps that precede the validation of a request or an update. Return the certificate's ID."""
@@ -231,7 +235,7 @@ class CertificateService(CertificateReader):
                 )
 
     def _get_settings_for_caller(self, caller: Token) -> CommonConfig:
-        common = self._deps.context.settings.common
+        common = self._deps.settings.common
         return attrs.evolve(common, server_managed_keys=True) if caller is SERVER_CALLER else common
 
     def reject_confusable_name(self, caller: Token, requested: Certificate, *, ignored_key: str = "") -> None:
@@ -730,7 +734,7 @@ class CertificateService(CertificateReader):
             updated = change(stored.certificate)
             updated = replace(
                 updated,
-                renewal_date=compute_renewal_date(updated, self._deps.context.settings.common.cert_days_renewal),
+                renewal_date=compute_renewal_date(updated, self._deps.settings.common.cert_days_renewal),
             )
             if updated == stored.certificate:
                 return None

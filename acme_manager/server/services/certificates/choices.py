@@ -64,12 +64,12 @@ class RequestChoiceService:
         """
         configs = [
             config
-            for name, config in sorted(self.deps.context.settings.issuers.items())
+            for name, config in sorted(self.deps.settings.issuers.items())
             if any_owner or name == current_issuer or self.authorization.may_use_issuer(caller, name)
         ]
         credential_sets = [
             credentials
-            for credentials in self.deps.context.settings.config.dns_credentials.values()
+            for credentials in self.deps.settings.config.dns_credentials.values()
             if any_owner or self.dns.can_owner_use_credentials(credentials, caller.username)
         ]
         budgets = report_issuer_budgets(self.budgets)
@@ -83,12 +83,12 @@ class RequestChoiceService:
             providers=self.list_usable_providers(),
             http=[*BUILTIN_RESPONDERS, *sorted(stores.difference(BUILTIN_RESPONDERS))],
             owners=sorted(self.owners.list_owners()) if any_owner else [],
-            server_keys=self.deps.context.settings.common.server_managed_keys,
+            server_keys=self.deps.settings.common.server_managed_keys,
         )
 
     def list_usable_providers(self) -> list[str]:
         """Return the names of the DNS plugins, and of the DNS providers with credentials in the environment."""
-        environ = self.deps.context.settings.config.environ
+        environ = self.deps.settings.config.environ
         return sorted(
             provider.name
             for provider in self.dns.list_providers()
@@ -102,7 +102,7 @@ class RequestChoiceService:
             name=config.name,
             description=config.description,
             is_private_ca=self.deps.issuers.is_private_ca(config.name),
-            default=config.name == self.deps.context.settings.chosen_default_issuer,
+            default=config.name == self.deps.settings.chosen_default_issuer,
             challenge=config.dns_challenge or to_display_challenge_name(config.http_challenge),
             error=health.error if health else "",
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),

@@ -383,9 +383,8 @@ class DeclarationChecker:
             return ordered
         if source.owner != owner:
             return ordered or current
-        return (
-            replace(ordered, name=source.name) if ordered else None
-        )  # the owner already has these names, within the quota
+        # The owner already has these names, within the quota.
+        return replace(ordered, name=source.name) if ordered else None
 
     def _warn_about_renewal_issuer(
         self, declared_id: CertificateId, issuer: str, current: Certificate | None, result: DeclarationResult

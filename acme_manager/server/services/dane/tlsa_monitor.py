@@ -110,7 +110,7 @@ class TlsaMonitor:
     def build_dane_summary(self, certificate: Certificate) -> DaneSummary:
         """Return what a certificate's page shows about DANE."""
         result = self.get_last_result(certificate)
-        is_enabled = self.deps.context.settings.common.tlsa_check
+        is_enabled = self.deps.settings.common.tlsa_check
         checked_names = list(self.get_tlsa_names_and_ports(certificate)) if is_enabled else []
         return DaneSummary(
             key=self.key_reuse.predict_for_renewal(certificate),
@@ -180,7 +180,7 @@ class TlsaMonitor:
 
     async def _list_due_certificates(self) -> Sequence[Certificate]:
         """Return the certificates to check, starting with those that are known to have records."""
-        if not self.deps.context.settings.common.tlsa_check:
+        if not self.deps.settings.common.tlsa_check:
             return ()
         now = trio.current_time()
         self._skip_until = {name: until for name, until in self._skip_until.items() if until > now}

@@ -61,7 +61,7 @@ class EndpointTrustLoader:
     async def load(self) -> EndpointTrust:
         """Return the current roots."""
         async with self._lock:
-            ca_bundle = self._deps.context.settings.common.endpoint_ca_bundle
+            ca_bundle = self._deps.settings.common.endpoint_ca_bundle
             version = (ca_bundle, get_trust_store_fingerprint(ca_bundle))
             if version != self._roots_version:
                 self._roots = await trio.to_thread.run_sync(_read_roots, ca_bundle)

@@ -98,7 +98,7 @@ class VersionChecker:
 
     def find_configured_ca(self, issuer: str) -> IssuingCa | None:
         """Return the CA that an issuer uses now; None if the issuer is not configured."""
-        config = self.deps.context.settings.issuers.get(issuer)
+        config = self.deps.settings.issuers.get(issuer)
         return identify_ca(config) if config else None
 
     def find_ca_to_compare(self, current: StoredCertificate, issuer: str) -> IssuingCa | None:
@@ -119,7 +119,7 @@ class VersionChecker:
 
         An administrator who saves a stored issuer gets the impact. Only a change in config.yml has no such preview.
         """
-        config = self.deps.context.settings.issuers.get(issuer)
+        config = self.deps.settings.issuers.get(issuer)
         is_chosen = issuer != current.next_issuer or (config is not None and config.is_stored)
         return TRUST_FLAWS if is_chosen else frozenset()
 

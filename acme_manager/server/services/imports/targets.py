@@ -95,7 +95,7 @@ class ImportTargets:
         self, caller: Token, target: ImportTarget, base: Certificate, **changes: Any
     ) -> Certificate:
         """Validate the settings of `base` with some changes, and return the certificate that they request."""
-        if not (base.csr or self.deps.context.settings.common.server_managed_keys):
+        if not (base.csr or self.deps.settings.common.server_managed_keys):
             raise InvalidRequest(
                 "this server stores no private keys (common.server_managed_keys is false): let the host's agent "
                 f"generate the key, with 'issuer: {IMPORTED_ISSUER}' in its configuration"

@@ -87,7 +87,7 @@ class SettingsImpactAnalyzer:
 
     async def analyze_issuer(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
         """Return the impact of deleting an issuer, after the certificates with `deleted_keys`."""
-        settings = self._deps.context.settings
+        settings = self._deps.settings
         if name not in settings.issuers:
             return build_missing_impact("issuer", name)
         remaining = {other: issuer for other, issuer in settings.issuers.items() if other != name}
@@ -113,7 +113,7 @@ class SettingsImpactAnalyzer:
         self, updated: IssuerConfig, planned_credentials: Collection[DnsCredentials] = ()
     ) -> Impact:
         """Return the impact of an issuer's new settings, once the planned DNS credentials are saved."""
-        config = self._deps.context.settings.config
+        config = self._deps.settings.config
         if updated.name not in config.issuers:
             return build_missing_impact("issuer", updated.name)
         changed = attrs.evolve(
@@ -141,7 +141,7 @@ class SettingsImpactAnalyzer:
 
         `deleted_credentials` are deleted at the same time, and therefore can't replace these credentials.
         """
-        config = self._deps.context.settings.config
+        config = self._deps.settings.config
         if name not in config.dns_credentials:
             return DnsCredentialsImpact(build_missing_impact("DNS credentials", name), {})
         deleted = {name, *deleted_credentials}
@@ -156,7 +156,7 @@ class SettingsImpactAnalyzer:
         self, updates: Sequence[DnsCredentialsUpdateParams]
     ) -> list[DnsCredentialsImpact]:
         """Return the impact of each update of zones and owners, if all updates are saved."""
-        config = self._deps.context.settings.config
+        config = self._deps.settings.config
         updated = dict(config.dns_credentials)
         for update in updates:
             if update.id in updated:
@@ -172,7 +172,7 @@ class SettingsImpactAnalyzer:
 
     async def describe_takeovers(self, issuer_names: Collection[str]) -> dict[str, str]:
         """Return a warning for each new issuer that would renew the certificates of a deleted issuer, by name."""
-        new_names = set(issuer_names).difference(self._deps.context.settings.config.issuers)
+        new_names = set(issuer_names).difference(self._deps.settings.config.issuers)
         certificates_by_issuer = {name: await self._list_renewed_by(name) for name in sorted(new_names)}
         return {
             name: f"'{name}' will renew the certificates of an earlier issuer with this name: "
@@ -192,7 +192,7 @@ class SettingsImpactAnalyzer:
         comparison = RenewalComparison(
             monitor=monitor,
             dns_status=self._dns_status,
-            before=monitor.build_rule(self._deps.context.settings.config),
+            before=monitor.build_rule(self._deps.settings.config),
             after=monitor.build_rule(changed),
         )
         risks = []

@@ -135,7 +135,7 @@ class IssuerSettingsStore:
     @asynccontextmanager
     async def _apply_on_success(self, record: IssuerSettingsRecord) -> AsyncIterator[None]:
         """Prepare this node for a record, and switch to the record unless the block raises. Raises ConfigInvalid."""
-        settings = self._deps.context.settings
+        settings = self._deps.settings
         entries = record.build_entries()
         async with settings.reconfiguration_lock:
             config = with_stored_entries(settings.config, entries)

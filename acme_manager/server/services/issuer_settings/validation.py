@@ -41,7 +41,7 @@ class IssuerSettingsValidator:
 
     @property
     def _config(self) -> Config:
-        return self._deps.context.settings.config
+        return self._deps.settings.config
 
     def list_provider_forms(self) -> list[DnsProviderForm]:
         """Return the forms of the providers that this node can run. A plugin with a provider's name hides the form.

@@ -66,7 +66,7 @@ class DnsProviderMonitor:
     async def check_providers(self) -> HealthResults:
         """Return the components `dns <provider>` and `plugin <name>` of `/ready`."""
         results: dict[str, str | None] = {}
-        for plugin in self.deps.context.settings.common.plugins:
+        for plugin in self.deps.settings.common.plugins:
             part = f"{'dns' if plugin.type == DNS else 'plugin'} {plugin.name}"
             results[part] = await self.deps.context.plugins.check_runnable(plugin) or None
         for use in await self._list_provider_uses():
@@ -76,7 +76,7 @@ class DnsProviderMonitor:
 
     async def _list_provider_uses(self) -> Sequence[DnsProviderReference]:
         """Return the DNS providers that the configuration uses, and those that individual certificates select."""
-        config = self.deps.context.settings.config
+        config = self.deps.settings.config
         certificates = self.deps.state.certificates
         chosen = {
             certificate.dns_challenge: certificate.key

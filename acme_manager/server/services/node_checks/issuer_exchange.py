@@ -23,7 +23,7 @@ class IssuerHealthExchange:
 
     def __init__(self, deps: NodeDeps) -> None:
         self._ring = deps.ring
-        self._settings = deps.context.settings
+        self._settings = deps.settings
         self._registry = deps.context.issuer_health
         self._records = SharedMapRecords(deps.ring, _PREFIX, IssuerHealth)
         self._published: dict[str, IssuerHealth] = {}

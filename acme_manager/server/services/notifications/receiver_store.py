@@ -130,7 +130,7 @@ class ReceiverStore:
         return await self._collection.reread(name)
 
     def _reject_configured_name(self, name: str) -> None:
-        if any(receiver.name == name for receiver in self._deps.context.settings.common.notifications):
+        if any(receiver.name == name for receiver in self._deps.settings.common.notifications):
             raise Conflict(
                 f"the receiver '{name}' is defined in config.yml, so it can't be changed here: edit "
                 "common.notifications on every node, or choose another name"

@@ -28,6 +28,7 @@ from acme_manager.server.services.certificate_store.store import CertificateStor
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.orders import changes, last_resort
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
 
@@ -66,6 +67,7 @@ class _Refusal:
 class OrderAcceptance:
     """Decides which flaws the requester of an order has accepted, and turns verdicts into errors."""
 
+    _deps: NodeDeps
     _checker: VersionChecker
     _store: CertificateStore
     # By the key and fingerprint of the current version, then by issuer. A new leader orders once more.
@@ -91,20 +93,20 @@ class OrderAcceptance:
         if not confirmed:
             return _ACCEPTED_BY_REQUEST
         seen = {flaw.kind for flaw in self.list_refused_flaws(certificate)}
-        if last_resort.is_last_resort(self._checker.deps.state.get_renewal_state(certificate)):
+        if last_resort.is_last_resort(self._deps.state.get_renewal_state(certificate)):
             seen |= {FlawKind.INCOMPLETE_CHAIN, FlawKind.UNUSABLE_NAME}  # clients may cope with these defects
         return _ACCEPTED_BY_REQUEST | TRUST_FLAWS | seen
 
     def get_renewal_state(self, current: StoredCertificate | None) -> RenewalState:
         """Return the renewal state of the version that an order replaces."""
-        return self._checker.deps.state.get_renewal_state(current.certificate) if current else EMPTY_RENEWAL_STATE
+        return self._deps.state.get_renewal_state(current.certificate) if current else EMPTY_RENEWAL_STATE
 
     def is_replacement_urgent(self, current: StoredCertificate | None) -> bool:
         """Return whether the version that an order replaces is withdrawn or expired."""
         if current is None:
             return False
         validity = get_validity_period(current.certificate)
-        is_expired = validity is not None and validity.end <= self._checker.deps.clock.now()
+        is_expired = validity is not None and validity.end <= self._deps.clock.now()
         return is_expired or self._checker.is_withdrawn(current)
 
     def check_before_order(self, record: OrderRecord, current: StoredCertificate | None) -> None:
@@ -131,7 +133,7 @@ class OrderAcceptance:
     ) -> AcceptedChain:
         """Check an issued chain. Raises the errors of `build_refusal_error`."""
         candidate = with_issued_chain(_plan(record, ca), issued)
-        now = self._checker.deps.clock.now()
+        now = self._deps.clock.now()
         verdict = self._check(record, current, candidate)
         if verdict.blocking:
             issuer = record.ordered.issuer
@@ -144,7 +146,7 @@ class OrderAcceptance:
             raise error
         defects = last_resort.list_defects(verdict, self.get_renewal_state(current), is_first_version=current is None)
         accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated, defects=defects)
-        if ca is None or self._checker.deps.ring.get_data_format() < formats.VERSION_CHECK:
+        if ca is None or self._deps.ring.get_data_format() < formats.VERSION_CHECK:
             return accepted
         return attrs.evolve(accepted, ca=ca.id, primary_ca=self._find_primary_ca_id(record, current))
 
@@ -169,7 +171,7 @@ class OrderAcceptance:
     def _is_edit_or_bulk_work(self, current: Certificate, requested: Certificate) -> bool:
         if _is_edit(current, requested):
             return True
-        state = self._checker.deps.state
+        state = self._deps.state
         renewal = state.get_renewal_state(current)
         return any(operation.is_pending_for(current, renewal) for operation in state.open_operations)
 
@@ -193,7 +195,7 @@ class OrderAcceptance:
         issuer = record.ordered.issuer
         refusals = self._refusals.setdefault((current.key, current.fingerprint), {})
         count = refusals[issuer].count + 1 if issuer in refusals else 1
-        now = self._checker.deps.clock.now()
+        now = self._deps.clock.now()
         # A person who has repaired the CA may repeat an edit or bulk work once without a pause.
         counted = count - 1 if self._is_edit_or_bulk_work(current, record.certificate) else count
         pause = last_resort.compute_order_pause(current, counted, now) if needs_pause and counted else timedelta()
@@ -216,7 +218,7 @@ class OrderAcceptance:
             return
         issuer = record.ordered.issuer
         refusal = self._get_refusals(current.certificate).get(issuer)
-        if refusal is None or not refusal.at <= self._checker.deps.clock.now() < refusal.paused_until:
+        if refusal is None or not refusal.at <= self._deps.clock.now() < refusal.paused_until:
             return
         has_same_ca = refusal.candidate.ca == self._checker.find_configured_ca(issuer)
         is_same_order = has_same_ca and refusal.candidate.names == record.certificate.identifiers

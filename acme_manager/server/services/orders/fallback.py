@@ -84,7 +84,7 @@ class IssuerFailover:
             return None
         own_issuer = requested.next_issuer
         former_issuer = requested.issuer if requested.moved_to else None
-        config = self.deps.context.settings.issuers.get(own_issuer)
+        config = self.deps.settings.issuers.get(own_issuer)
         for name in (own_issuer, *(config.fallback if config else ())):
             if name in history.tried:
                 continue

@@ -151,7 +151,7 @@ class IssuanceService:
                     accepted_flaws=record.accepted_flaws | accepted_flaws,
                 ),
                 job=job,
-                settings=self.deps.context.settings,
+                settings=self.deps.settings,
                 open_orders=self.open_orders,
                 progress=self.progress,
                 max_background_seconds=self._max_background_seconds(current),
@@ -457,7 +457,7 @@ class IssuanceService:
         Each hook gets the names, the issuer and the challenge type. Its output is only written to the server's log.
         """
         arguments = [",".join(map(str, identifiers)), issuer, "dns" if dns else "http"]
-        for plugin in self.deps.context.settings.common.plugins:
+        for plugin in self.deps.settings.common.plugins:
             if plugin.type != HOOK:
                 continue
             try:
@@ -524,7 +524,7 @@ class IssuanceService:
         is_renewed_by_server = not (certificate.imported or certificate.acme_account)
         paused = is_renewed_by_server and replaced is not None and replaced.renewal_paused
         certificate = replace(certificate, issued_at=effective_issued_at, uid=uid, renewal_paused=paused)
-        due = compute_renewal_date(certificate, self.deps.context.settings.common.cert_days_renewal)
+        due = compute_renewal_date(certificate, self.deps.settings.common.cert_days_renewal)
         return StoredCertificate(
             certificate=replace(certificate, renewal_date=due),
             cert=cert,

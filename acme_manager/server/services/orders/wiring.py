@@ -68,5 +68,5 @@ def build_issuance_service(
         fallback=IssuerFailover(deps),
         key_reuse=KeyReusePolicy(deps.state, version_checker.reports, revocations.versions.revoked),
         version_checker=version_checker,
-        acceptance=OrderAcceptance(version_checker, store),
+        acceptance=OrderAcceptance(deps, version_checker, store),
     )

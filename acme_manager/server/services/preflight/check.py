@@ -194,7 +194,7 @@ class PreflightChecker:
             *check_names_valid(request),
             *await run_in_thread_if(len(zones) > _MAX_INLINE_ZONES, check_domain_typos, request, zones),
             *check_name_and_labels(request, is_new=self.deps.state.certificates.get(request.certificate.key) is None),
-            *check_request_key(request, self.deps.context.settings.common, self.revoked),
+            *check_request_key(request, self.deps.settings.common, self.revoked),
             *check_caller_authorized(request, self.authorization),
             *(result for results in results_by_check for result in results),
         ]
@@ -225,7 +225,7 @@ class PreflightChecker:
         Port 80 is not probed, because the CA takes another network path.
         """
         request = PreflightRequest.from_params(caller, params).at_ordering_issuer()
-        config = self.deps.context.settings.issuers.get(request.params.issuer)
+        config = self.deps.settings.issuers.get(request.params.issuer)
         if config is None or self.deps.issuers.is_private_ca(request.params.issuer):
             return DnsFaults()
         checks = {"challenge", DNS_PERSIST_01_TYPE, "dnssec"}
@@ -273,7 +273,7 @@ class PreflightChecker:
             ("names", partial(check_redundant_names, request, issuer)),
             ("profile", partial(check_profile, request, issuer)),
             ("key", partial(check_csr_accepted_by_ca, request, issuer)),
-            ("lifetime", partial(check_requested_lifetime, request, issuer, self.deps.context.settings)),
+            ("lifetime", partial(check_requested_lifetime, request, issuer, self.deps.settings)),
             (
                 "challenge",
                 partial(
@@ -309,7 +309,7 @@ class PreflightChecker:
 
     def _get_caller_domains(self, caller: Token) -> set[str]:
         """Return the domains that a caller has certificates or DNS credentials for."""
-        config = self.deps.context.settings.config
+        config = self.deps.settings.config
         access = caller.read_access
         usable = [
             credential
@@ -346,7 +346,7 @@ class PreflightChecker:
     ) -> Sequence[PreflightResult]:
         """Check the CA's limits, and the caller's own limits for the certificate `counted`, if any."""
         issuer = request.params.issuer
-        if issuer not in self.deps.context.settings.issuers:
+        if issuer not in self.deps.settings.issuers:
             return [
                 PreflightResult(
                     check="budget", ok=None, detail="rate limits were not checked, because the issuer does not exist"

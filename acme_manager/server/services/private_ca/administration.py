@@ -126,7 +126,7 @@ class PrivateCaService:
             make_loop(_SET_UP_INTERVAL_SECONDS, "house CA", self._maintainer.run_once, set_up_now),
             make_loop(_RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now),
             # The PKI engines of an external Vault may be those of production.
-            in_test_copy=self._deps.context.settings.config.embedded is not None,
+            in_test_copy=self._deps.settings.config.embedded is not None,
         )
         tasks.on_leader.add_periodic_worker(
             _CRL_CHECK_INTERVAL_SECONDS, "private CA validation", self.revalidate, self._revalidator.check_now

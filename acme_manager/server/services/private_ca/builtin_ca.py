@@ -72,7 +72,7 @@ class BuiltinCaMaintainer:
         return PrivateCaRecords(self._deps.collections)
 
     async def _update_ca_and_engines(self) -> WorkerStats:
-        config = self._deps.context.settings.config
+        config = self._deps.settings.config
         engine_paths = {issuer.engine for issuer in config.issuers.values() if issuer.type == VAULT_PKI}
         if config.embedded is None or not engine_paths:
             return {}
@@ -108,7 +108,7 @@ class BuiltinCaMaintainer:
         return {"certificates": len(split_ca_bundle(bundle))}
 
     async def _write_roles(self, engine: PkiEngine) -> None:
-        issuers = self._deps.context.settings.issuers.values()
+        issuers = self._deps.settings.issuers.values()
         await write_roles(engine, [issuer for issuer in issuers if issuer.engine == engine.path])
 
     async def _configure_engine(self, engine: PkiEngine, bundle: str, signing_pem: str, crl_base_url: str) -> str:
@@ -138,7 +138,7 @@ async def add_builtin_root(deps: NodeDeps) -> None:
     """Store a new root with an intermediate. Raises Conflict."""
     records = PrivateCaRecords(deps.collections)
     stored_bundle = await records.read_builtin_bundle()
-    bundle = add_new_root_to_bundle(stored_bundle, deps.clock.now(), deps.context.settings.config.crl_base_url)
+    bundle = add_new_root_to_bundle(stored_bundle, deps.clock.now(), deps.settings.config.crl_base_url)
     await records.replace_builtin_bundle(stored_bundle, bundle)
 
 
@@ -154,7 +154,7 @@ async def check_offline_root_crl_expiry(deps: NodeDeps) -> HealthResults:
     """Return a finding for `/ready` if the CRL of an offline root has expired or expires soon."""
     findings = dict[str, str]()
     now = deps.clock.now()
-    if all(issuer.type != VAULT_PKI for issuer in deps.context.settings.issuers.values()):
+    if all(issuer.type != VAULT_PKI for issuer in deps.settings.issuers.values()):
         return findings
     for pem in await PrivateCaRecords(deps.collections).list_offline_root_crls():
         crl = x509.load_pem_x509_crl(pem.encode())

@@ -164,7 +164,7 @@ class CrlRevocationChecker:
 
     def _needs_check(self, lookup: CrlLookup) -> bool:
         """Return False if a version has no CRL, or is deleted, expired or known to be revoked."""
-        config = self.deps.context.settings.issuers.get(lookup.source.issuer)
+        config = self.deps.settings.issuers.get(lookup.source.issuer)
         if config is None or not (lookup.source.urls or config.type == VAULT_PKI):
             return False
         current = self.deps.state.certificates.get(lookup.certificate_key)
@@ -266,14 +266,14 @@ class CrlRevocationChecker:
         self, source: CrlSource, serials: Collection[int]
     ) -> Mapping[int, CrlRevocation] | None:
         """Return which of these certificates were revoked; None if no CRL can be read."""
-        config = self.deps.context.settings.issuers.get(source.issuer)
+        config = self.deps.settings.issuers.get(source.issuer)
         if config is None:
             return None
         # A private CA's URL leads to this server, whose TLS certificate this node may not trust.
         for url in ("",) if config.type == VAULT_PKI else source.urls:
             try:
                 if url:
-                    crl = await self.fetch(url, config, self.deps.context.settings.environ)
+                    crl = await self.fetch(url, config, self.deps.settings.environ)
                 else:
                     crl = await self._read_private_ca_crl(source)
                 self._pause_downloads(source, len(crl) / _MAX_BYTES_PER_SECOND_PER_CRL)

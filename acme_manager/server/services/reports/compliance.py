@@ -270,7 +270,7 @@ class ComplianceReporter:
         self, certificates: Sequence[Certificate], now: datetime
     ) -> Sequence[RenewalLoadProjection]:
         """Return the renewal rate at each CA with the current lifetimes, and with shorter lifetimes."""
-        window = self.deps.context.settings.common.cert_days_renewal
+        window = self.deps.settings.common.cert_days_renewal
         certificate_counts = Counter(certificate.next_issuer for certificate in certificates)
         load = defaultdict[tuple[str, int, RateLimitBucket | None], float](float)  # renewals a day; None: all
         async for certificate in CooperativeIterator(certificates):

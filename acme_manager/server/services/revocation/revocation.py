@@ -96,7 +96,7 @@ class Revoker:
                 self.deps, self.revoked, stored, leaked=key_compromised or reason == RevocationReason.keyCompromise
             )
         issuer = self.deps.issuers.get(stored.certificate.actual_issuer)
-        timeout = self.deps.context.settings.common.cert_timeout
+        timeout = self.deps.settings.common.cert_timeout
         timeout_error = IssuerUnavailable(
             f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )

@@ -93,6 +93,11 @@ class NodeDeps:
     tasks: BackgroundTasks
 
     @property
+    def settings(self) -> Settings:
+        """The holder of the current configuration."""
+        return self.context.settings
+
+    @property
     def references(self) -> ReferenceIndex:
         """The index of what depends on each object."""
         return self.collections.references
@@ -100,7 +105,7 @@ class NodeDeps:
     @property
     def is_test_copy(self) -> bool:
         """Whether this node only tests a restore, and must not act on anything but its own storage."""
-        return self.context.settings.common.test_copy
+        return self.settings.common.test_copy
 
     @property
     def clock(self) -> SystemClock:
@@ -110,9 +115,9 @@ class NodeDeps:
     @property
     def certificate_prefix(self) -> str:
         """The storage path of certificates. A change requires a restart, like all settings that are read only once."""
-        return self.context.settings.vault.certificate_prefix
+        return self.settings.vault.certificate_prefix
 
     @property
     def token_prefix(self) -> str:
         """The storage path of tokens."""
-        return self.context.settings.vault.token_prefix
+        return self.settings.vault.token_prefix

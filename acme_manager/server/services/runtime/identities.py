@@ -85,7 +85,7 @@ class Identities:
     """Every node reads identities. Only the leader calls the methods that wait, which raise the errors of storage."""
 
     def __init__(self, deps: NodeDeps) -> None:
-        self._settings = deps.context.settings
+        self._settings = deps.settings
         self._clock = deps.clock
         self.collection = deps.collections.open(IDENTITIES)
 

@@ -49,6 +49,11 @@ class NodeHealthChecker:
         """Why a rollout must not stop the next node yet, or None (services/node_checks/rollout.py)."""
         self.is_stopping = False
 
+    @property
+    def storage_error(self) -> str | None:
+        """Why storage failed the latest check; None if the check passed or has not run yet."""
+        return self.latest.get("storage")
+
     async def refresh(self) -> bool:
         """Check all parts, keep the result, and return whether it has changed."""
         results = {**await self.check_required_components(), **await self.check_optional_components()}

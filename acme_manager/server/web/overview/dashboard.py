@@ -142,7 +142,7 @@ async def show_overview_page() -> Response:
         operations=await list_unfinished_operations(viewer),
         low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
         cluster=ClusterStatusView(),
-        storage_error=services.health.checker.latest.get("storage"),
+        storage_error=services.health.checker.storage_error,
         has_receivers=bool(services.notifier.receivers),
         has_paused_receivers=bool(services.notifier.paused_names),
         lacks_receivers=viewer.is_admin_or_auditor and not services.notifier.has_receiver_for_all_alerts,

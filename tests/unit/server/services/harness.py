@@ -132,7 +132,9 @@ def make_partial_deps(
     """Return the subset of NodeDeps that the authentication services need."""
     context = SimpleNamespace(settings=settings, is_usable_apprise_url=_is_usable_apprise_url)
     fields = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
-    base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
+    base = SimpleNamespace(
+        settings=settings, storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields
+    )
     base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
     collection_deps = CollectionDeps(cluster=cluster, state=base.state, change_log=base.access_changes, clock=clock)
     base.collections = CollectionRegistry(storage, "certificates", collection_deps)

@@ -48,7 +48,7 @@ class ApiKeyChangeAuditor:
         Runs on the leader, and first writes back the rotations that a restore has undone.
         Raises Unavailable and Conflict.
         """
-        settings = self.deps.context.settings
+        settings = self.deps.settings
         await self._rotations.edit_many([""], self._rotations.remember_fact)
         rotations = self._rotations.get_fact("")
         settings.replaced_keys = rotations.keys if rotations else {}

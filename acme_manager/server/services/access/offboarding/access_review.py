@@ -205,7 +205,7 @@ class AccessReviewer:
 
     def has_valid_api_key(self, person: Person) -> bool:
         """Return True if the person's admin API key is still in this node's configuration."""
-        valid_keys = self.deps.context.settings.valid_api_keys(self.deps.clock.now())
+        valid_keys = self.deps.settings.valid_api_keys(self.deps.clock.now())
         return person.has_api_key and any(key.purpose.casefold() == person.name.casefold() for key in valid_keys)
 
     async def _has_api_key_namesake(self, person: Person) -> bool:

@@ -54,7 +54,7 @@ class RevokedSessions:
         self._ring = deps.ring
         self._clock = deps.clock
         ring = deps.ring
-        root = deps.context.settings.common.rootpath_certificate
+        root = deps.settings.common.rootpath_certificate
         # The records have the same form as `_revoked`.
         self._shared = SharedMapRecords(
             ring, "session-ended/", _parse_session_expiry, lambda expires_at: b"%d" % expires_at

@@ -94,7 +94,7 @@ class WebSessions:
         self._cluster = deps.ring
         self._confirmed_ids = ExpiringCache[bool](_LOGOUT_CHECK_INTERVAL_SECONDS, _MAX_TRACKED_SESSIONS)
         self._ids_created_without_leader = ExpiringCache[bool](math.inf, _MAX_TRACKED_SESSIONS)
-        self._settings = deps.context.settings
+        self._settings = deps.settings
         self.revocations = RevokedSessions(deps)
         self._login_buckets = PerSourceTokenBuckets(**_LOGIN_RATE_LIMIT)
         self._key_path = keys.SESSION_KEY.build_path(deps.certificate_prefix)

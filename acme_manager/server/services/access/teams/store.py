@@ -166,7 +166,7 @@ class TeamStore:
             self.owners.check_new_owner_name(owner, "owner")
 
     def _check_issuers_exist(self, patterns: Sequence[str], planned_issuers: Collection[str]) -> None:
-        configured = [*self.deps.context.settings.issuers, *planned_issuers, IMPORTED_ISSUER]
+        configured = [*self.deps.settings.issuers, *planned_issuers, IMPORTED_ISSUER]
         for pattern in patterns:
             if not any(matches_any_pattern(issuer, (pattern,)) for issuer in configured):
                 raise InvalidRequest(

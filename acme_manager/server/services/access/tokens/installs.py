@@ -79,7 +79,7 @@ def _reject_reused_names(deps: NodeDeps, owner: str, bindings: Collection[Certif
 def _bind(deps: NodeDeps, owner: str, reference: str, current: Collection[CertificateBinding]) -> CertificateBinding:
     """Return the binding for an ID, with or without the owner, or for the domain of a certificate without a name."""
     granted = {binding.granted_id: binding for binding in current}
-    issuers = {*deps.context.settings.issuers, IMPORTED_ISSUER}
+    issuers = {*deps.settings.issuers, IMPORTED_ISSUER}
     ids_with_domain = sorted(f"{issuer}/{normalize_name(reference)}" for issuer in issuers)
     for ids in ([reference], [reference.removeprefix(f"{owner}/")], ids_with_domain):
         kept = next((granted[id] for id in ids if id in granted), None)

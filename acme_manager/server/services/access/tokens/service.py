@@ -106,7 +106,7 @@ class Tokens:
         self._invited_users = UserDirectory(deps)
         self._identities = Identities(deps)
         self._teams = deps.collections.open(TEAMS, deps.state.teams)
-        self._settings = deps.context.settings
+        self._settings = deps.settings
         self._writer = TokenWriter(deps)
         self._names = TokenNameGuard(deps, self._writer)
         self._quota = TokenQuota(deps.state.token_index)

@@ -176,7 +176,7 @@ class UserManagement:
                 "digits, spaces and the characters . @ + ' _ -",
                 "name",
             )
-        configured_keys = self.deps.context.settings.common.administrators
+        configured_keys = self.deps.settings.common.administrators
         if name.casefold() in {(key.purpose or "administrator").casefold() for key in configured_keys}:
             raise Conflict(f"an admin API key in config.yml already has the name '{name}': choose another name")
         if self.offboarded.is_offboarded(name):

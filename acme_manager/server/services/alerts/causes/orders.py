@@ -29,7 +29,7 @@ class OrderCauses:
         self._installation = installation
         self._now = state.now
         self._context = state.sources.context
-        self._cluster_state = state.sources.deps.state
+        self._cluster_state = state.cluster_state
         self._blockages = BlockageIndex.collect(installation.problems.values(), self._context)
         self._losses = CertificateLosses(state.sources.deps, LossKind.DNS_CREDENTIALS)
         self._lost_credentials = {

@@ -43,7 +43,10 @@ def watch(
     )
     context = SimpleNamespace(settings=settings, plugins=runner)
     return DnsProviderMonitor(
-        cast("NodeDeps", SimpleNamespace(context=context, solvers=solvers, state=ClusterState(SingleNode())))
+        cast(
+            "NodeDeps",
+            SimpleNamespace(context=context, settings=settings, solvers=solvers, state=ClusterState(SingleNode())),
+        )
     )
 
 
