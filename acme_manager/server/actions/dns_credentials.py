@@ -106,22 +106,34 @@ async def save_dns_credentials_with_audit(
     current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
     service = current_services().issuer_settings
     test = await _test_changed_fields(name, params) if keep_working else None
-    losses: Mapping[str, CertificateLoss] = {}
-    impact: Impact | msgspec.UnsetType = msgspec.UNSET
+    impact, losses = await _predict_impact_of_save(name, params)
+    previous, credentials = await service.save_dns_credentials(name, params)
+    await service.losses.record(losses)
+    if test is not None:
+        await _apply_passed_test(build_dns_credentials(name, credentials), test)
+    current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
+    return replace(get_dns_credentials(name), impact=impact, test=test or msgspec.UNSET), previous is None
+
+
+async def _predict_impact_of_save(
+    name: str, params: DnsCredentialsParams
+) -> tuple[Impact | msgspec.UnsetType, Mapping[str, CertificateLoss]]:
+    """Return the impact of the new zones and owners, and the certificates' losses, if anything in use is affected."""
+    analyzer = current_services().issuer_settings.change_impact
     with suppress(InvalidRequest, StillStarting):  # saving reports invalid input, and needs no certificates
         update = normalize_dns_credentials_update(
             DnsCredentialsUpdateParams(id=name, zones=params.zones, owners=params.owners)
         )
-        (analysis,) = await service.change_impact.analyze_dns_credentials_updates([update])
+        (analysis,) = await analyzer.analyze_dns_credentials_updates([update])
         if analysis.impact.in_use:
-            impact, losses = analysis
-    previous, credentials = await service.save_dns_credentials(name, params)
-    await service.losses.record(losses)
-    if test is not None:
-        service.dns_status.record_test(build_dns_credentials(name, credentials), test.domain, test.error)
-        await retry_rejected_renewals(name)
-    current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
-    return replace(get_dns_credentials(name), impact=impact, test=test or msgspec.UNSET), previous is None
+            return analysis
+    return msgspec.UNSET, {}
+
+
+async def _apply_passed_test(credentials: DnsCredentials, test: DnsTestResult) -> None:
+    """Record that saved credentials work, and retry the renewals that failed with the previous values."""
+    current_services().issuer_settings.dns_status.record_test(credentials, test.domain, test.error)
+    await retry_rejected_renewals(credentials.name)
 
 
 async def _test_changed_fields(name: str, params: DnsCredentialsParams) -> DnsTestResult | None:

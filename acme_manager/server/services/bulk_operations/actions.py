@@ -6,7 +6,6 @@ The leader executes the operations (services/bulk_operations/runs.py).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from collections.abc import Set as AbstractSet
 
 import attrs
 import msgspec
@@ -17,27 +16,22 @@ from acme_manager.common.errors import (
     BulkOperationNotFound,
     Conflict,
     InvalidRequest,
-    StorageUnavailable,
 )
-from acme_manager.common.util.concurrency import raise_on_timeout, run_in_thread_if
-from acme_manager.common.util.paging import SortKey
+from acme_manager.common.util.concurrency import run_in_thread_if
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
     BulkOperationState,
     CertificateSelector,
-    parse_rfc3339_to_milliseconds,
-    validate_selector,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
-from acme_manager.domain.request_bodies import OperationParams, RevocationReason, parse_revocation_reason
+from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
@@ -53,18 +47,20 @@ from acme_manager.server.services.bulk_operations.progress import (
     UndeployedPredicate,
 )
 from acme_manager.server.services.bulk_operations.selection import record_selection, require_previewed_selection
+from acme_manager.server.services.bulk_operations.store import BulkOperationStore
+from acme_manager.server.services.bulk_operations.validation import (
+    build_selector,
+    expand_owner_exclusions,
+    validate_options_and_parse_reason,
+    validate_target_issuer,
+)
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
-from acme_manager.server.services.collections.collection import Collection
-from acme_manager.server.services.runtime.bulk_operation_records import BULK_OPERATIONS, MAX_RETAINED_OPERATIONS
 from acme_manager.server.services.runtime.dependencies import NodeDeps
-from acme_manager.server.services.state.tables import unavailable_as_outcome_unknown
 
 _log = structlog.get_logger(__name__)
 
 _MAX_OPEN_OPERATIONS = 20
-_STORAGE_TIMEOUT_SECONDS = 30.0
 _MAX_INLINE_SELECTOR_ITEMS = 1000  # more serials and names are parsed in a thread
-_MAX_SPREAD_DAYS = 90  # over a longer period, regular renewals do the job
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -83,26 +79,18 @@ class BulkOperations:
         init=False,
     )
     _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _collection: Collection[BulkOperation] = attrs.field(
-        default=attrs.Factory(
-            lambda self: self.deps.collections.open(BULK_OPERATIONS, self.deps.state.operations), takes_self=True
-        ),
+    _store: BulkOperationStore = attrs.field(
+        default=attrs.Factory(lambda self: BulkOperationStore(self.deps), takes_self=True),
         init=False,
     )
 
     def list_operations(self) -> Sequence[BulkOperation]:
         """Return all operations, newest first."""
-        self._collection.require_loaded()
-        operations = (operation for _, operation in self.deps.state.operations.items())
-        return sorted(operations, key=get_operation_sort_key)
+        return self._store.list_operations()
 
     def get_operation(self, operation_id: str) -> BulkOperation:
-        """Return an operation. Raises OperationNotFound."""
-        self._collection.require_loaded()
-        operation = self.deps.state.operations.get(operation_id)
-        if operation is None:
-            raise BulkOperationNotFound(operation_id)
-        return operation
+        """Return an operation. Raises BulkOperationNotFound."""
+        return self._store.get_operation(operation_id)
 
     async def get_progress(self, operation: BulkOperation) -> BulkOperationProgress:
         """Return the progress of an operation."""
@@ -196,9 +184,9 @@ class BulkOperations:
             await self.deps.ring.confirm_leadership()
             if before_start is not None:
                 await before_start()
-            operation = await self._store_new_operation(attrs.evolve(draft, total=total, confirmed=confirmed))
+            operation = await self._store.create(attrs.evolve(draft, total=total, confirmed=confirmed))
         _log_operation_event("operation started", operation, total=total)
-        await self._prune_finished_operations()
+        await self._store.prune_finished()
         return operation
 
     async def start_emergency(self, draft: BulkOperation, before_start: Callable[[], Awaitable[None]]) -> BulkOperation:
@@ -210,13 +198,13 @@ class BulkOperations:
         async with self._write_lock:
             await self.deps.ring.confirm_leadership()
             await before_start()
-            operation = await self._store_new_operation(draft)
+            operation = await self._store.create(draft)
         _log_operation_event("operation started", operation, total=operation.total)
-        await self._prune_finished_operations()
+        await self._store.prune_finished()
         return operation
 
     async def change_state(self, operation_id: str, new_state: BulkOperationState) -> BulkOperation:
-        """Pause, resume or abort an operation. Raises OperationNotFound, Conflict, StaleVersion."""
+        """Pause, resume or abort an operation. Raises BulkOperationNotFound, Conflict, StaleVersion."""
         self.deps.state.require_loaded()
         await self.deps.jobs.wait_until_admitted()  # a new leader has read the operations by then
         operation = self.get_operation(operation_id)
@@ -256,32 +244,10 @@ class BulkOperations:
                 " upgrade the other nodes and retry, or split the selection into several smaller operations"
             )
 
-    async def _store_new_operation(self, draft: BulkOperation) -> BulkOperation:
-        used_ids = [*await self._collection.stored.list_names(), *self._collection.table.keys()]
-        operation = attrs.evolve(draft, id=str(max(map(_parse_operation_number, used_ids), default=0) + 1))
-        may_be_stored = False
-
-        def create(existing: BulkOperation | None) -> BulkOperation:
-            nonlocal may_be_stored
-            if existing is not None:
-                raise Conflict(f"bulk operation {operation.id} has just been started: check that operation, then retry")
-            may_be_stored = True
-            return operation
-
-        try:
-            return await self._edit(operation.id, create)
-        except StorageUnavailable:
-            if may_be_stored:  # an operation must not run after its request has failed
-                # Adding 1 makes the aborted operation the newer version.
-                aborted = operation.transition_to(BulkOperationState.ABORTED, operation.since + 1)
-                with unavailable_as_outcome_unknown():
-                    self._collection.put(operation.id, aborted)
-            raise
-
     async def _store_state_change(
         self, operation_id: str, new_state: BulkOperationState, progress: BulkOperationProgress | None
     ) -> BulkOperation:
-        published = self._collection.table.get(operation_id)
+        published = self.deps.state.operations.get(operation_id)
 
         def change(current: BulkOperation | None) -> BulkOperation:
             if current is None:
@@ -304,36 +270,16 @@ class BulkOperations:
 
         async with self._write_lock:
             await self.deps.ring.confirm_leadership()
-            operation = await self._edit(operation_id, change)
+            operation = await self._store.edit(operation_id, change)
         self.deps.state.remove_progress_of_ended_operations()
         return operation
 
-    async def _edit(self, operation_id: str, change: Callable[[BulkOperation | None], BulkOperation]) -> BulkOperation:
-        """Store and publish a change, even if the caller disconnects."""
-        message = f"storage did not answer within {_STORAGE_TIMEOUT_SECONDS:g} s: check the bulk operation, then retry"
-        with trio.CancelScope(shield=True), raise_on_timeout(_STORAGE_TIMEOUT_SECONDS, StorageUnavailable(message)):
-            operation = await self._collection.edit(operation_id, change)
-        assert operation is not None
-        return operation
-
-    async def _prune_finished_operations(self) -> None:
-        finished = [operation for operation in self.list_operations() if operation.state.is_final]
-        drills = [operation for operation in finished if operation.share]
-        emergencies = [operation for operation in finished if operation.is_emergency]
-        others = [operation for operation in finished if not (operation.share or operation.is_emergency)]
-        for operation in (
-            *drills[MAX_RETAINED_OPERATIONS:],
-            *emergencies[MAX_RETAINED_OPERATIONS:],
-            *others[MAX_RETAINED_OPERATIONS:],
-        ):
-            await self._collection.delete(operation.id)
-
     async def _build_expanded_selector(self, params: OperationParams) -> CertificateSelector:
         resolved = attrs.evolve(
-            params, owners=_expand_owner_exclusions(params.owners, self.deps.state.certificates.owners())
+            params, owners=expand_owner_exclusions(params.owners, self.deps.state.certificates.owners())
         )
         return await run_in_thread_if(
-            len(params.serials) + len(params.names) > _MAX_INLINE_SELECTOR_ITEMS, _build_selector, resolved
+            len(params.serials) + len(params.names) > _MAX_INLINE_SELECTOR_ITEMS, build_selector, resolved
         )
 
     async def _build_draft_operation(
@@ -349,9 +295,9 @@ class BulkOperations:
             kind=kind,
             selector=selector,
             revoke=params.revoke,
-            reason=_validate_options_and_parse_reason(kind, params),
+            reason=validate_options_and_parse_reason(kind, params),
             same_key=params.same_key,
-            to=self._validate_target_issuer(kind, params),
+            to=validate_target_issuer(kind, params, self.deps.settings.issuers.keys()),
             new_key_type=parse_key_type(params.new_key_type).lower() if params.new_key_type else "",
             until=now + params.days * MILLISECONDS_PER_DAY if params.days else 0,
             calm=bool(params.days or params.share) and not params.any_time,
@@ -369,22 +315,6 @@ class BulkOperations:
             draft, [*(await BulkProgressTracker.create_and_scan(self.deps.state, draft, self.deps.clock)).left]
         )
 
-    def _validate_target_issuer(self, kind: BulkOperationKind, params: OperationParams) -> str:
-        """Return the issuer to move certificates to. Raises InvalidRequest."""
-        if kind is not BulkOperationKind.MOVE:
-            if params.to:
-                raise InvalidRequest("'to' is only allowed for operations that move certificates", "to")
-            return ""
-        issuers = self.deps.settings.issuers
-        if params.to not in issuers:
-            reason = (
-                f"'{params.to}' is not an issuer{format_did_you_mean(params.to, issuers)}"
-                if params.to
-                else "none was given"
-            )
-            raise InvalidRequest(f"'to' must be one of {', '.join(sorted(issuers))}: {reason}", "to")
-        return params.to
-
 
 _VERB_BY_STATE = {
     BulkOperationState.RUNNING: "resumed",
@@ -392,76 +322,6 @@ _VERB_BY_STATE = {
     BulkOperationState.ABORTED: "aborted",
     BulkOperationState.DONE: "finished",
 }
-
-
-def _expand_owner_exclusions(owners: tuple[str, ...], all_owners: AbstractSet[str]) -> tuple[str, ...]:
-    """Return the selected owners: `!anna` selects all but anna. Raises InvalidRequest for an invalid selection."""
-    excluded = {owner.removeprefix("!") for owner in owners if owner.startswith("!") and owner not in all_owners}
-    if not excluded:
-        return owners
-    if any(not owner.startswith("!") or owner in all_owners for owner in owners):
-        raise InvalidRequest(
-            "invalid 'owners' parameter: list either owners to include or owners to exclude, not both. '!NAME' "
-            "excludes an owner",
-            "owners",
-        )
-    unknown_owners = sorted(excluded - all_owners)
-    if unknown_owners:
-        raise InvalidRequest(
-            f"invalid 'owners' parameter: '!{unknown_owners[0]}' excludes an owner that has no certificates"
-            f"{format_did_you_mean(unknown_owners[0], all_owners)}",
-            "owners",
-        )
-    if excluded == all_owners:
-        raise InvalidRequest(
-            "invalid 'owners' parameter: all owners are excluded. '!NAME' excludes an owner. Leave at least one owner "
-            "selected",
-            "owners",
-        )
-    return tuple(sorted(all_owners - excluded))
-
-
-def _build_selector(params: OperationParams) -> CertificateSelector:
-    validate_field_sizes(params)
-    selector = CertificateSelector(
-        all=params.all,
-        issuers=params.issuers,
-        owners=params.owners,
-        names=params.names,
-        key_types=tuple(key_type.lower() for key_type in params.key_types),
-        serials=tuple(map(parse_pasted_serial, params.serials)),
-        labels=params.labels,
-        ari=params.ari,
-        issued_before=parse_rfc3339_to_milliseconds(params.issued_before, "issued_before"),
-    )
-    validate_selector(selector)
-    return selector
-
-
-def _validate_options_and_parse_reason(kind: BulkOperationKind, params: OperationParams) -> RevocationReason | None:
-    reason = parse_revocation_reason(params.reason)
-    if kind is not BulkOperationKind.REPLACE:
-        for field in ("revoke", "same_key", "end_tokens", "new_key_type", "days", "share"):
-            if getattr(params, field):
-                raise InvalidRequest(f"'{field}' is only allowed for operations that replace certificates", field)
-    if reason is not None and not params.revoke and kind is not BulkOperationKind.REVOKE:
-        raise InvalidRequest(
-            "invalid 'reason' parameter: nothing is revoked. Also select 'revoke', or remove the reason", "reason"
-        )
-    if not 0 <= params.days <= _MAX_SPREAD_DAYS:
-        raise InvalidRequest(f"invalid 'days' parameter: must be a number of days from 0 to {_MAX_SPREAD_DAYS}", "days")
-    if not 0 <= params.share <= 100:
-        raise InvalidRequest("invalid 'share' parameter: must be a percentage from 1 to 100", "share")
-    return reason
-
-
-def get_operation_sort_key(operation: BulkOperation) -> SortKey:
-    """Return an operation's place in a list: the newest operation first."""
-    return -_parse_operation_number(operation.id), operation.id
-
-
-def _parse_operation_number(operation_id: str) -> int:
-    return int(operation_id) if operation_id.isdecimal() else 0
 
 
 def _log_operation_event(event: str, operation: BulkOperation, **extra_fields: object) -> None:

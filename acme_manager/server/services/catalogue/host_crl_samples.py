@@ -18,7 +18,11 @@ from acme_manager.server.services.runtime.transitions import TransitionSchedule
 
 
 class HostCrlSamples:
-    """The text of one metric's samples for all hosts' CRLs. `format_sample` gets a host's labels and one CRL."""
+    """The text of one metric's samples for all hosts' CRLs. `format_sample` gets a host's labels and one CRL.
+
+    A host's samples change with its report, and when time passes a threshold of one of its CRLs. Both put the host in
+    `_changed_hosts`, and the samples of all other hosts are current. So a scrape never has to visit every host.
+    """
 
     def __init__(
         self, reports: HostReportRegistry, clock: Clock, format_sample: Callable[[Mapping[str, str], HostCrl], str]
@@ -54,21 +58,24 @@ class HostCrlSamples:
         else:
             self._changed_hosts.discard(key)
 
+    def _reset_host(self, key: str) -> None:
+        """Forget everything about a host except its text in `_all`, whose block stays rendered if the text is equal."""
+        self._expiring.pop(key, None)
+        self._inputs.pop(key, None)
+        self._transitions.forget(key)
+
     def _refresh_host(self, key: str) -> None:
         host = self._reports.all_reports().get(key)
         if host is None or not host.report.crls:
             self._all.put(key, None)
-            self._expiring.pop(key, None)
-            self._inputs.pop(key, None)
-            self._transitions.forget(key)
+            self._reset_host(key)
             return
         now = self._clock.now()
         inputs = (host.report.crls, has_agent_stopped_reporting(host, now))
         if self._inputs.get(key) == inputs:
             return
+        self._reset_host(key)
         self._inputs[key] = inputs
-        self._expiring.pop(key, None)
-        self._transitions.forget(key)
         labels = {"owner": host.owner, "host": host.report.host}
         lines = {
             crl: self._format_sample(labels, crl).encode(errors="replace") for crl in list_most_urgent_crls(host, now)
