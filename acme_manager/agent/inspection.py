@@ -13,7 +13,8 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.config.load import LoadedAgentConfig, find_stale_container_mounts, load_agent_config
+from acme_manager.agent.config.load import LoadedAgentConfig, load_agent_config
+from acme_manager.agent.config.warnings import find_stale_container_mounts
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.certificate_files import inspect_certificate_files
 from acme_manager.agent.files.layout import get_certificate_paths

@@ -8,15 +8,11 @@ all reported together.
 from __future__ import annotations
 
 import hashlib
-import os
-import pwd
-import re
 import shlex
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,8 +22,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.commands import SHELL_SYNTAX_ADVICE, HookCommand
-from acme_manager.agent.config.device_types import describe_unsupported_key_type, get_certificate_slots
+from acme_manager.agent.commands import HookCommand
 from acme_manager.agent.config.ineffective import find_ineffective_settings
 from acme_manager.agent.config.model import (
     MODE_SETTINGS,
@@ -41,23 +36,17 @@ from acme_manager.agent.config.model import (
     parse_unquoted_file_mode,
 )
 from acme_manager.agent.config.open_keys import warn_about_world_readable_keys
+from acme_manager.agent.config.warnings import (
+    EXTENSION_SETTINGS,
+    find_destination_conflicts,
+    find_local_config_warnings,
+    find_strict_warnings,
+)
 from acme_manager.agent.files.folders import (
-    OWNER_FULL_ACCESS,
-    find_folder_blocking_user,
-    find_folder_mode_mismatches,
     write_text_atomically,
 )
-from acme_manager.agent.files.layout import (
-    CURRENT_MARKER_NAME,
-    VERSIONS_FOLDER_NAME,
-    CertificatePaths,
-    find_file_name_collisions,
-    get_certificate_paths,
-)
-from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.common.config import readers
 from acme_manager.common.config.document import (
-    PASTED_KEY_MESSAGE,
     KeyPath,
     ParseContext,
     YamlDocument,
@@ -68,20 +57,16 @@ from acme_manager.common.config.plugins import validate_plugins
 from acme_manager.common.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
 from acme_manager.common.config.vault import VaultConfig
 from acme_manager.common.config.warnings import (
-    describe_unexpanded_path,
     find_syntax_warnings,
     find_vault_warnings,
     find_world_readable_secret_files,
     has_secrets,
     is_world_accessible,
 )
-from acme_manager.common.errors import ConfigInvalid, InvalidRequest, ValidationError
+from acme_manager.common.errors import ConfigInvalid, ValidationError
 from acme_manager.common.ports.clock import Clock
-from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
-from acme_manager.domain.certificates.labels import validate_labels
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.domain.renewal.plan import parse_renewal_window
-from acme_manager.domain.text.sanitize import contains_private_key
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 
@@ -340,11 +325,11 @@ def _validate_common_settings(
         yield ("common", "certificate_dir"), "must not be the directory that contains the configuration file"
     if common.certificate_backup and vault is None and not has_vault_section:
         yield ("storage", "vault"), "is missing: 'certificate_backup: true' stores the keys there"
-    extensions = {getattr(common, key) for key in _EXTENSION_SETTINGS}
+    extensions = {getattr(common, key) for key in EXTENSION_SETTINGS}
     for key in ("pre_cmd_run", "post_cmd_run"):
         if problem := _describe_command_syntax_error(getattr(common, key), common):
             yield ("common", key), problem
-    if len(extensions) < len(_EXTENSION_SETTINGS):
+    if len(extensions) < len(EXTENSION_SETTINGS):
         yield ("common", "certificate_file_ext"), "the extensions of certificate, key and CA files must all differ"
     if common.http_client_retry_wait_min > common.http_client_retry_wait_max:
         yield ("common", "http_client_retry_wait_min"), "must not be above 'http_client_retry_wait_max'"
@@ -488,229 +473,3 @@ async def compute_file_sha256(path: Path) -> str:
     with suppress(OSError):
         return hashlib.sha256(await trio.to_thread.run_sync(path.read_bytes)).hexdigest()
     return ""
-
-
-# The checks below find settings that don't work as written. The agent still runs with them, because hosts may depend on
-# that, but `-config-check` rejects most of them. The checks inspect the host, so they block.
-
-_EXTENSION_SETTINGS = ("certificate_file_ext", "certificate_keyfile_ext", "certificate_ca_file_ext")
-
-
-def find_strict_warnings(
-    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
-) -> Iterator[SettingError]:
-    """Yield the configuration warnings that make `-config-check` fail."""
-    for steps, command in _list_configured_commands(common, certificates):
-        if shell_syntax := command.first_shell_syntax:
-            yield steps, f"contains {shell_syntax}, {SHELL_SYNTAX_ADVICE}"
-        if character := command.first_typographic_character:
-            yield (
-                steps,
-                f"contains the typographic character '{character}': replace it with a plain ASCII quote or hyphen",
-            )
-    for index, certificate in enumerate(certificates):
-        for key, value in attrs.asdict(certificate).items():
-            if isinstance(value, str) and contains_private_key(value):
-                yield ("certificate", index, key), PASTED_KEY_MESSAGE
-        try:
-            validate_labels(certificate.labels)
-        except InvalidRequest as error:
-            yield ("certificate", index, "labels"), str(error)
-    if common.certificate_dir is not None:
-        yield from _find_file_layout_warnings(common, common.certificate_dir, certificates)
-        yield from _find_unknown_owners_and_groups(certificates)
-
-
-def find_destination_conflicts(
-    certificates: Sequence[ConfiguredCertificate], destinations: Mapping[str, Destination]
-) -> Iterator[SettingError]:
-    """Yield warnings about key types that a destination rejects, and certificates that overwrite each other.
-
-    The key types of `install` entries are not checked, because only the server knows them.
-    """
-    slot_owners: dict[tuple[str, ...], str] = {}
-    for index, certificate in enumerate(certificates):
-        for name in certificate.destinations:
-            if not certificate.install:
-                reason = describe_unsupported_key_type(destinations[name], certificate.key_type or DEFAULT_KEY_TYPE)
-                if reason:
-                    yield ("certificate", index, "key_type"), reason
-            slots = get_certificate_slots(destinations[name])
-            owners = [slot_owners.setdefault(slot, certificate.identity) for slot in slots.values()]
-            other = next((owner for owner in owners if owner != certificate.identity), "")
-            if other:
-                conflict = f"{other} and {certificate.identity} overwrite each other at the destination '{name}'"
-                remedy = f"give each certificate its own destination with a different {' and '.join(slots)}"
-                yield ("certificate", index, "destinations"), f"{conflict}: {remedy}"
-
-
-def _list_configured_commands(
-    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
-) -> Iterator[tuple[KeyPath, HookCommand]]:
-    texts: list[tuple[KeyPath, str]] = [
-        (("common", key), getattr(common, key)) for key in ("pre_cmd_run", "post_cmd_run")
-    ]
-    texts += [
-        (("certificate", index, "post_cmd_run"), certificate.post_cmd_run)
-        for index, certificate in enumerate(certificates)
-    ]
-    return ((steps, HookCommand(text=text, timeout=0, shell=common.cmd_shell)) for steps, text in texts if text)
-
-
-def find_local_config_warnings(
-    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
-) -> Iterator[SettingError]:
-    """Yield warnings about this host: missing programs, and files that services can't reach."""
-    for steps, command in _list_configured_commands(common, certificates):
-        if common.cmd_enabled and (problem := command.explain_why_unrunnable()):
-            yield steps, problem
-    if common.certificate_dir is None:
-        return
-    stale_mounts = find_stale_container_mounts(common.certificate_dir)
-    warning = next((stale_mounts[entry.identity] for entry in certificates if entry.identity in stale_mounts), "")
-    if warning:
-        yield ("common", "certificate_plain_files"), warning
-    wildcards = [entry.identity for entry in certificates if "*" in entry.identity]
-    files = [
-        str(path) for identity in wildcards for path in get_certificate_paths(common, identity).list_public_paths()
-    ]
-    for steps, command in _list_configured_commands(common, certificates):
-        if path := next(filter(command.is_expanded_as_glob, files), ""):
-            yield (
-                steps,
-                (
-                    f"contains {path}, which the shell expands as a pattern that can match other files: put the path "
-                    "in single quotes"
-                ),
-            )
-    mode = common.certificate_dir_perm
-    mode_mismatches = set()
-    # Only owner, group and issuer folder matter for folder access, so check the first certificate of each combination.
-    representatives = {
-        (entry.owner, entry.group, entry.identity.rpartition("/")[0]): entry for entry in reversed(certificates)
-    }
-    for certificate in representatives.values():
-        paths = get_certificate_paths(common, certificate.identity)
-        with suppress(OSError):
-            mode_mismatches |= {
-                str(folder) for folder in find_folder_mode_mismatches(paths, mode) if not folder.is_managed
-            }
-            if (certificate.owner or certificate.group) and (
-                blocking_folder := _find_folder_blocking_file_owner(paths, certificate, mode)
-            ):
-                hint = (
-                    "set 'certificate_dir_perm: 0711' in 'common', or, if the agent did not create that directory, "
-                    "change its mode"
-                )
-                steps = ("certificate", certificates.index(certificate), "owner" if certificate.owner else "group")
-                yield (
-                    steps,
-                    f"can't read the certificate's files without access to the directory {blocking_folder}: {hint}",
-                )
-    for folder in sorted(mode_mismatches):
-        remedy = "run chmod on the directory, or change this setting"
-        yield (
-            ("common", "certificate_dir_perm"),
-            (f"{folder}. The agent did not create that directory and leaves its mode unchanged: {remedy}"),
-        )
-
-
-def _find_folder_blocking_file_owner(
-    paths: CertificatePaths, certificate: ConfiguredCertificate, mode: int | None
-) -> Path | None:
-    """Return the folder that prevents the configured owner or group from reading the files, or None."""
-    try:
-        uid, gid = FileOwnership(owner=certificate.owner, group=certificate.group).resolve_uid_and_gid()
-    except LookupError:
-        return None
-    gids = {gid}
-    with suppress(KeyError):
-        user = pwd.getpwuid(uid)
-        gids.update(os.getgrouplist(user.pw_name, user.pw_gid))
-    return find_folder_blocking_user(paths, uid, gids, mode)
-
-
-def _find_file_layout_warnings(
-    common: CommonSection, folder: Path, certificates: Sequence[ConfiguredCertificate]
-) -> Iterator[SettingError]:
-    if problem := describe_unexpanded_path(folder):
-        yield ("common", "certificate_dir"), problem
-    if common.certificate_dir_perm is not None and common.certificate_dir_perm & OWNER_FULL_ACCESS != OWNER_FULL_ACCESS:
-        message = (
-            "does not give the owner full access, which makes the directory unusable: use a mode such as 0700 or 0711"
-        )
-        yield ("common", "certificate_dir_perm"), message
-    for key in _EXTENSION_SETTINGS:
-        extension: str = getattr(common, key)
-        if extension[0].isalnum():
-            yield (
-                ("common", key),
-                (f"must begin with a dot, as in '.{extension}', because it is appended directly to the file name"),
-            )
-    index_by_identity = {certificate.identity: index for index, certificate in enumerate(certificates)}
-    for identity, message in find_file_name_collisions(common, index_by_identity).items():
-        yield ("certificate", index_by_identity[identity]), message
-    available_formats = get_certificate_paths(common, "any").formats
-    for index, certificate in enumerate(certificates):
-        for file_format in filterfalse(available_formats.__contains__, certificate.formats):
-            yield (
-                ("certificate", index, "formats"),
-                (
-                    f"'{file_format}' would overwrite the certificate, key or CA file, which has the same extension: "
-                    "change the certificate_*_ext setting in 'common'"
-                ),
-            )
-
-
-def _find_unknown_owners_and_groups(certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
-    for index, certificate in enumerate(certificates):
-        for key, ownership in (
-            ("owner", FileOwnership(owner=certificate.owner)),
-            ("group", FileOwnership(group=certificate.group)),
-        ):
-            try:
-                ownership.resolve_uid_and_gid()
-            except LookupError as error:
-                yield ("certificate", index, key), str(error)
-
-
-# The fourth field of mountinfo is the mounted path, relative to the root of its file system.
-_MOUNTED_VERSION_PATTERN = re.compile(
-    rf"^\S+ \S+ \S+ \S*/{re.escape(VERSIONS_FOLDER_NAME)}/(\S+\.d)/(\d+)/", re.MULTILINE
-)
-
-
-def _find_mounted_versions() -> set[tuple[str, str]]:
-    """Return the certificate folder and the version of each certificate file that any process has mounted."""
-    try:
-        process_ids = filter(str.isdecimal, os.listdir("/proc"))  # noqa: PTH208 a Path for each process is slow
-    except OSError:
-        return set()
-    mounted_versions = set[tuple[str, str]]()
-    seen_namespaces = set[str]()
-    for process_id in process_ids:
-        with suppress(OSError):  # the process has exited, or belongs to another user
-            namespace = os.readlink(f"/proc/{process_id}/ns/mnt")  # noqa: PTH115 like the listing
-            if namespace not in seen_namespaces:
-                mounts = Path(f"/proc/{process_id}/mountinfo").read_text("utf-8", "replace")
-                mounted_versions.update(_MOUNTED_VERSION_PATTERN.findall(mounts))
-                seen_namespaces.add(namespace)
-    return mounted_versions
-
-
-def find_stale_container_mounts(folder: Path) -> Mapping[str, str]:
-    """Return a warning for each certificate of which a container has mounted an earlier version, by identity.
-
-    This function blocks.
-    """
-    store = folder / VERSIONS_FOLDER_NAME
-    mounted_versions = _find_mounted_versions() if store.is_dir() else set()
-    current = {name: store / name / CURRENT_MARKER_NAME for name, _ in mounted_versions}
-    problem = "a container has mounted a single file of {}, and still sees an earlier version"
-    remedy = "set 'certificate_plain_files: true' in 'common', wait for a run, and restart the container"
-    warnings = {}
-    for name, version in mounted_versions:
-        if current[name].is_symlink() and current[name].resolve().name != version:
-            identity = name.removesuffix(".d")
-            warnings[identity] = f"{problem.format(identity)}: {remedy}"
-    return warnings

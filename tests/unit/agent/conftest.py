@@ -11,7 +11,7 @@ from acme_manager.domain.certificates import chain
 @pytest.fixture(autouse=True)
 def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the test machine's services and containers from the agent."""
-    monkeypatch.setattr("acme_manager.agent.config.load._find_mounted_versions", set)
+    monkeypatch.setattr("acme_manager.agent.config.warnings._find_mounted_versions", set)
     monkeypatch.setattr(services, "find_tcp_listeners", list)
 
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificates.lookup import (
@@ -23,6 +22,19 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_certificate_or_order,
     format_certificate_command,
     selection_options,
+)
+from acme_manager.admin_cli.commands.certificates.preflight import (
+    MISSING_ROUTE_STATUSES,
+    check_renewal,
+    check_request,
+    check_update,
+    choose_dns_challenge,
+    choose_issuer,
+    prepare_request,
+    print_check_report,
+    print_notes_and_warnings,
+    report_blockers,
+    warn_about_risks,
 )
 from acme_manager.admin_cli.commands.certificates.rename import preview_rename, rename_for_update
 from acme_manager.admin_cli.confirmation import (
@@ -55,19 +67,16 @@ from acme_manager.admin_cli.output import (
     can_prompt,
     confirm,
     is_terminal,
-    print_json,
     print_line,
     print_note,
     show_progress,
 )
-from acme_manager.admin_cli.preflight import print_findings
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
 from acme_manager.admin_cli.x509 import check_csr
 from acme_manager.common.portable.object_ids import name_after_domain
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
-_MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _SPIFFE_SCHEME = "spiffe://"
 _SETTING_FIELDS = ("csr", "renewal_note", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 _CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
@@ -163,21 +172,21 @@ def request_certificate(
         body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
         print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")
     _warn_about_zero_renewal_days(body)
-    prepared = _prepare_request(client, owner, body)
+    prepared = prepare_request(client, owner, body)
     body |= {field: prepared[field] for field in ("issuer", "dns_challenge") if prepared.get(field)}
-    _print_notes_and_warnings(prepared)
+    print_notes_and_warnings(prepared)
     # The server has made no choice, or is too old to choose.
     if "issuer" not in body:
         body["issuer"] = choose_issuer(client, owner, "--issuer")
     has_wildcard = any("*" in domain for domain in domains)
     if has_wildcard and not body.keys() & {"dns_challenge", "http_challenge"}:
-        body["dns_challenge"] = _choose_dns_challenge(client, body["issuer"])
+        body["dns_challenge"] = choose_dns_challenge(client, body["issuer"])
         if body["dns_challenge"]:
             print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
     if dry_run:
-        return _check_request(session, client, owner, body)
-    _warn_about_risks(prepared)
-    _report_blockers(prepared.get("blockers", []), stop=can_prompt() and not skip_checks)
+        return check_request(session, client, owner, body)
+    warn_about_risks(prepared)
+    report_blockers(prepared.get("blockers", []), stop=can_prompt() and not skip_checks)
     if prepared.get("warnings") and can_prompt():
         confirm("Order another certificate?", yes=skip_checks)
     query = {"owner": owner, "queue": True, "purpose": purpose}
@@ -333,8 +342,8 @@ def _renew(session: Session, reference: CertificateRef, *, dry_run: bool, allow_
     client = session.client
     if dry_run:
         with show_progress("Checking the renewal"):
-            report = _check_renewal(client, reference, preflight=True)
-        return _print_check_report(session, report, "A check failed. Nothing was ordered.")
+            report = check_renewal(client, reference, preflight=True)
+        return print_check_report(session, report, "A check failed. Nothing was ordered.")
     is_confirmed = _confirm_renewal(client, reference, allow_in_use=allow_in_use)
     with _follow_order(session, client, reference):
         response = client.request(
@@ -470,17 +479,12 @@ def _describe_differences(current: JsonObject, changes: JsonObject) -> list[str]
     return describe_changes(current, changes)
 
 
-def _check_renewal(client: ApiClient, reference: CertificateRef, *, preflight: bool) -> JsonObject:
-    body = {**reference.body, "preflight": preflight}
-    return dict(client.request("POST", "/certificate/renew/check", query={"owner": reference.owner}, body=body).json())
-
-
 def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_use: bool) -> bool:
     """Show a renewal's impact, and return True if the user accepts the impact. Raises CliError to stop the renewal."""
     try:
-        report = _check_renewal(client, reference, preflight=False)
+        report = check_renewal(client, reference, preflight=False)
     except ApiError as error:
-        if error.status not in _MISSING_ROUTE_STATUSES:
+        if error.status not in MISSING_ROUTE_STATUSES:
             raise
         return False  # an older server has no version check
     if report["impact"] is None:
@@ -591,17 +595,6 @@ def _read_csr(file_name: str) -> str:
     return base64.b64encode(content).decode()
 
 
-def _prepare_request(client: ApiClient, owner: str | None, body: JsonObject) -> JsonObject:
-    """Return the server's choices and blockers for a request; nothing if the server is too old, or refuses."""
-    try:
-        with show_progress("Checking the request"):
-            return dict(client.request("POST", "/certificate/prepare", query={"owner": owner}, body=body).json())
-    except ApiError as error:
-        if error.status == HTTPStatus.UNAUTHORIZED:
-            raise
-        return {}  # the request itself reports the error, and records it in the audit log
-
-
 def _check_and_confirm_update(
     session: Session,
     reference: CertificateRef,
@@ -616,7 +609,7 @@ def _check_and_confirm_update(
     checked = {**body, "choose_challenge": "dns-challenge" not in options["clear"]}
     if rename_impacts:
         checked["moved_from"] = reference.id
-    findings, choice = _check_update(session, reference, checked, must_be_valid=bool(rename_impacts))
+    findings, choice = check_update(session, reference, checked, must_be_valid=bool(rename_impacts))
     differences = [*differences, *describe_changes({}, choice)]
     rename_losses = list(filter(is_noteworthy, rename_impacts))
     impacts = [*impacts, *rename_losses]
@@ -626,7 +619,7 @@ def _check_and_confirm_update(
         action += ", and revoke its earlier versions"
         warning = IRREVERSIBLE
     end_if_dry_run(session, action, warning=warning, objects=differences, impacts=impacts, findings=findings)
-    _report_blockers(findings, stop=can_prompt() and not options["skip_checks"])
+    report_blockers(findings, stop=can_prompt() and not options["skip_checks"])
     if options["revoke_old"] or rename_losses:
         confirm_action(session, action, yes=options["yes"], warning=warning, objects=differences, impacts=impacts)
     else:
@@ -637,52 +630,16 @@ def _check_and_confirm_update(
 def check_automation(
     session: Session, reference: CertificateRef, stored: JsonObject, settings: JsonObject
 ) -> tuple[list[JsonObject], JsonObject]:
-    """Check the switch of an imported certificate to automatic renewal, with the results of `_check_update`."""
+    """Check the switch of an imported certificate to automatic renewal, with the results of `check_update`."""
     cleared = {"renewal_note", "renewal_days"}
     if "dns_challenge" in settings or "http_challenge" in settings:
         cleared |= {"dns_challenge", "http_challenge"}
     body = {name: stored[name] for name in _SETTING_FIELDS if name in stored and name not in cleared}
     body |= {**settings, "moved_from": reference.id, "choose_challenge": True}
-    findings, choice = _check_update(session, reference, body)
+    findings, choice = check_update(session, reference, body)
     if not session.is_dry_run:
-        _report_blockers(findings, stop=False)
+        report_blockers(findings, stop=False)
     return findings, choice
-
-
-def _check_update(
-    session: Session, reference: CertificateRef, body: JsonObject, *, must_be_valid: bool = False
-) -> tuple[list[JsonObject], JsonObject]:
-    """Return the findings, and the request field for a challenge that the server has chosen.
-
-    The findings are the results of all checks for a dry run, and otherwise only the faults that block the order.
-    """
-    try:
-        with show_progress("Checking the update"):
-            response = session.client.request(
-                "POST",
-                "/certificate/update/check",
-                query={"owner": reference.owner},
-                body={**body, "blockers_only": not session.is_dry_run},
-            )
-    except ApiError as error:
-        if must_be_valid:
-            raise
-        if not session.is_dry_run:
-            return [], {}  # the update itself reports the error, and records it in the audit log
-        if error.status not in {*_MISSING_ROUTE_STATUSES, HTTPStatus.FORBIDDEN}:
-            raise
-        # An older server, or a read-only caller, can still show the changes.
-        print_note(f"Warning: the server did not run the preflight checks: {error.message}", "yellow")
-        return [], {}
-    report = response.json()
-    _warn_about_risks(report)
-    return list(report["findings"]), omit_unset({"dns_challenge": report.get("dns_challenge")})
-
-
-def _warn_about_risks(report: JsonObject) -> None:
-    for risk in report.get("risks", ()):
-        print_note(f"Warning: {risk['detail']}", "yellow")
-        print_note(f"Fix: {adapt_advice_to_terminal(risk['remedy'])}")
 
 
 def _reject_dry_run_without_checks(*, dry_run: bool, skip_checks: bool) -> None:
@@ -693,86 +650,6 @@ def _reject_dry_run_without_checks(*, dry_run: bool, skip_checks: bool) -> None:
 def _warn_about_zero_renewal_days(settings: JsonObject) -> None:
     if re.fullmatch(r"0+(-0+)?", settings.get("renewal_days", "")):
         print_note(f"Warning: --renewal-days {_ZERO_RENEWAL_DAYS_ADVICE}", "yellow")
-
-
-def _print_notes_and_warnings(prepared: JsonObject) -> None:
-    for note in prepared.get("notes", ()):
-        print_note(f"Note: {note}.")
-    for warning in prepared.get("warnings", ()):
-        print_note(f"Warning: {warning}", "yellow")
-
-
-def _report_blockers(blockers: list[JsonObject], *, stop: bool) -> None:
-    """Warn about failed checks, or with `stop`, raise CliError."""
-    if blockers and stop:
-        fixes = [f"Fix: {adapt_advice_to_terminal(blocker['remedy'])}" for blocker in blockers if blocker.get("remedy")]
-        raise CliError(
-            "\n".join(blocker["detail"] for blocker in blockers),
-            "\n".join([*fixes, "Nothing was ordered. To order anyway, add --skip-checks."]),
-        )
-    for blocker in blockers:
-        print_note(f"Warning: {blocker['detail']}", "yellow")
-
-
-def choose_issuer(client: ApiClient, owner: str | None, option: str) -> str:
-    """Return the default issuer, or else the only issuer that the caller may use. Raises InvalidInput."""
-    issuers = client.get("/certificates/options", {"owner": owner})["issuers"]
-    if len(issuers) == 1:
-        return str(issuers[0]["name"])
-    for issuer in issuers:
-        if issuer.get("default"):
-            print_note(f"Using the default issuer: {option} {issuer['name']}.")
-            return str(issuer["name"])
-    advice = "Add one of these options:"
-    for issuer in issuers:
-        description = issuer["description"] or ("private CA" if issuer.get("is_private_ca") else "")
-        advice += f"\n  {option} {issuer['name']}: {description}".removesuffix(": ")
-    if client.is_admin:
-        advice += "\nTo choose once for all requests, run 'acme-manager issuer set-default ISSUER'."
-    if not issuers and client.is_admin:
-        raise InvalidInput("there is no issuer", "To add one, see 'acme-manager issuer create --help'.")
-    raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")
-
-
-def _choose_dns_challenge(client: ApiClient, issuer_name: str) -> str:
-    """Return the only usable DNS provider for a wildcard, or nothing unless the issuer uses HTTP-01.
-
-    Raises InvalidInput.
-    """
-    setup = client.get("/dns")
-    if not any(issuer["name"] == issuer_name and issuer["http_challenge"] for issuer in setup["issuers"]):
-        return ""
-    if any(credentials["zones"] for credentials in setup["credentials"]):
-        return "auto"  # the server selects the credentials by zone
-    choices = [credentials["name"] for credentials in setup["credentials"]]
-    choices += [provider["name"] for provider in setup["providers"] if provider["ready"] and not provider["alias_of"]]
-    choices += [
-        plugin["name"] for plugin in setup["plugins"] if plugin["type"] == "dns" and not plugin["missing_variables"]
-    ]
-    if len(choices) == 1:
-        return str(choices[0])
-    advice = "Configure a DNS provider with 'acme-manager dns create' (needs administrator rights)."
-    if choices:
-        advice = f"Add --dns-challenge with one of: {', '.join(choices)}."
-    raise InvalidInput("a wildcard needs DNS-01, but this issuer uses HTTP-01", advice)
-
-
-def _check_request(session: Session, client: ApiClient, owner: str | None, body: JsonObject) -> int:
-    with show_progress("Checking the request"):
-        report = client.request("POST", "/certificate/check", query={"owner": owner}, body=body).json()
-    return _print_check_report(session, report, "The request would fail.")
-
-
-def _print_check_report(session: Session, report: JsonObject, failure_summary: str) -> int:
-    if session.json:
-        print_json(report)
-    else:
-        print_findings(report["findings"])
-        if report.get("impact"):
-            for line in describe_impact({**report["impact"], "warnings": ()}):  # the table has the warnings
-                print_line(line)
-        print_line("No check failed. Nothing was ordered." if report["ok"] else failure_summary)
-    return ExitCode.SUCCESS if report["ok"] else ExitCode.NEEDS_ATTENTION
 
 
 @contextmanager

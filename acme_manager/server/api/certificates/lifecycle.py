@@ -1,4 +1,4 @@
-"""`/api/v1/certificate`: check a request, and request, update, read and delete certificates.
+"""`/api/v1/certificate`: request, update, read and delete certificates.
 
 Administrators act for any owner, which they name in the query parameter `owner`. These routes give them no key.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import attrs
 import msgspec
@@ -24,7 +23,7 @@ from acme_manager.common.errors import (
     Unavailable,
 )
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.actions import WITH_DELETION_DETAIL
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -33,12 +32,10 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     stored_certificate_to_json,
 )
-from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
 from acme_manager.domain.request_bodies import (
     ManualRenewalParams,
-    PreflightResult,
     RenewParams,
     RestoreParams,
     RevokeDeletedParams,
@@ -50,7 +47,6 @@ from acme_manager.server.actions.access.owners import check_new_owner
 from acme_manager.server.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.server.actions.certificates.cancellation import cancel_running_order
 from acme_manager.server.actions.certificates.deleted import restore_deleted_certificate
-from acme_manager.server.actions.certificates.duplicates import list_duplicate_warnings
 from acme_manager.server.actions.certificates.listing import (
     CertificateListQuery,
     CertificateListRequest,
@@ -59,12 +55,6 @@ from acme_manager.server.actions.certificates.listing import (
     encode_certificate_metadata,
 )
 from acme_manager.server.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
-from acme_manager.server.actions.certificates.request_defaults import (
-    complete_request,
-    complete_update,
-    find_order_faults,
-)
-from acme_manager.server.actions.certificates.update_checks import check_update, find_update_faults
 from acme_manager.server.api.access.queued_requests import (
     QueuedRequestResponse,
     QueueQuery,
@@ -78,6 +68,11 @@ from acme_manager.server.api.certificates.ownership import (
     parse_certificate_lookup,
     parse_optional_owner,
 )
+from acme_manager.server.api.certificates.request_params import (
+    authorize_and_read_new_request,
+    authorize_and_read_params,
+    set_request_certificate_names,
+)
 from acme_manager.server.api.certificates.schemas import (
     CertificateNameQuery,
     CertificateResponse,
@@ -85,14 +80,11 @@ from acme_manager.server.api.certificates.schemas import (
     DeleteCertificateByNameQuery,
     DeleteCertificateQuery,
     OrderAttemptListResponse,
-    PreflightCheckResponse,
-    PreflightReportResponse,
-    PreparedRequestResponse,
 )
 from acme_manager.server.api.hosts.agent_exchange import compute_list_version, format_cluster_nodes_header
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
-from acme_manager.server.http_server.requests.bodies import read_json_body, read_sent_field_names
+from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import (
     build_audit_origin,
@@ -101,38 +93,15 @@ from acme_manager.server.http_server.requests.request import (
     record_certificate_fetch,
 )
 from acme_manager.server.http_server.responses.json import (
-    build_struct_from_attributes,
     json_response,
     stream_encoded_json_list,
 )
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
-from acme_manager.server.services.certificates.actions import certificate_id_from_params
 from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.impact.updates import analyze_finished_renewal, report_dropped_names
 from acme_manager.server.services.orders.manual import CsrStillPending
-from acme_manager.server.services.preflight.validation import reject_move_outside_update
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
-
-
-@attrs.frozen(kw_only=True)
-class UpdateCheckParams(CertificateParams):
-    """The body of PUT `/api/v1/certificate`, with three more fields.
-
-    - `choose_challenge`: choose the challenge as the web UI and the CLI do, and check the update with that choice.
-    - `blockers_only`: report only the DNS faults that would make the CA refuse the order, which is faster.
-    - `moved_from`: the current ID of a certificate that will be renamed to `name` before the update.
-    """
-
-    choose_challenge: bool = False
-    blockers_only: bool = False
-    moved_from: str = ""
-
-
-P = TypeVar(
-    "P", UpdateCheckParams, CertificateParams, ManualRenewalParams, RenewParams, RestoreParams, RevokeDeletedParams
-)
-check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
 @routes.post("")
@@ -151,7 +120,7 @@ async def create_certificate() -> Response:
     request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
     `create`. You can omit `issuer` if an administrator has chosen a default issuer.
     """
-    viewer, caller, params = await _authorize_and_read_new_request()
+    viewer, caller, params = await authorize_and_read_new_request()
     if parse_query(CreateCertificateQuery).refuse_revoked_key:
         current_services().certificates.actions.reject_revoked_key(params.csr)
     purpose = parse_queue_purpose()
@@ -186,7 +155,7 @@ async def update_certificate() -> Response:
 
     If the update removes names from a certificate in use, the response has an `impact`, and an alert is raised.
     """
-    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    viewer, caller, params = await authorize_and_read_params(CertificateParams, Scope.UPDATE)
     purpose = parse_queue_purpose()
     audit_notes = []
     if await default_revocation.update_revokes_by_default(caller, params):
@@ -240,7 +209,7 @@ async def renew_certificate() -> Response:
     If the new certificate lacks a name in use, or comes from a CA that clients may not trust, the response has an
     `impact`.
     """
-    viewer, caller, params = await _authorize_and_read_params(ManualRenewalParams, Scope.UPDATE)
+    viewer, caller, params = await authorize_and_read_params(ManualRenewalParams, Scope.UPDATE)
     certificates = current_services().certificates.actions
     versions = current_request().if_match_versions
     previous = None
@@ -291,7 +260,7 @@ async def resume_renewal() -> Response:
 async def _set_renewal_paused(*, paused: bool) -> Response:
     viewer = authenticate_api_caller()
     params = await read_json_body(RenewParams, strict=True)
-    _set_request_certificate_names(params.issuer, params.domain, params.name, include_empty=False)
+    set_request_certificate_names(params.issuer, params.domain, params.name, include_empty=False)
     owner = authorize_and_set_request_owner(viewer, Scope.UPDATE)
     await current_services().certificates.actions.set_renewal_paused(
         None if viewer.admin else viewer.get_acting_token(owner),
@@ -319,7 +288,7 @@ async def restore_certificate() -> Response:
     revoked certificate can't be restored. Returns 409 if another certificate has taken the ID: send `new_name`.
     Requires the scope `delete`.
     """
-    viewer, caller, params = await _authorize_and_read_params(RestoreParams, Scope.DELETE)
+    viewer, caller, params = await authorize_and_read_params(RestoreParams, Scope.DELETE)
     stored = await restore_deleted_certificate(
         viewer, params.to_certificate_id(caller.username), deletion_id=params.deletion_id, new_name=params.new_name
     )
@@ -342,7 +311,7 @@ async def revoke_deleted_certificate() -> Response:
     Revokes all valid versions of one deleted certificate, which can then not be restored. A certificate that has taken
     the ID stays valid. Requires the scope `delete`.
     """
-    _, caller, params = await _authorize_and_read_params(RevokeDeletedParams, Scope.DELETE)
+    _, caller, params = await authorize_and_read_params(RevokeDeletedParams, Scope.DELETE)
     if not params.deletion_id:
         raise InvalidRequest("'deletion_id' is missing: take it from the list of deleted certificates", "deletion_id")
     revoked = await current_services().certificates.deletion.revoke_deleted(
@@ -369,7 +338,7 @@ async def revoke_earlier_versions() -> Response:
     current certificate stays valid. The response header `Still-Valid`, if present, counts the versions that the CA has
     not revoked yet. The status is 409 if the issuer of such a version was deleted. Requires the scope `update`.
     """
-    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    viewer, caller, params = await authorize_and_read_params(RenewParams, Scope.UPDATE)
     certificate_id = params.to_certificate_id(caller.username)
     await current_services().certificates.deletion.revoke_replaced_versions(certificate_id, viewer.token)
     response = Response(b"", 204)
@@ -400,7 +369,7 @@ async def cancel_order() -> Response:
     order, and `update` for later orders.
     """
     scope = Scope.UPDATE if authenticate_api_caller().has_scope(Scope.UPDATE) else Scope.CREATE
-    viewer, caller, params = await _authorize_and_read_params(RenewParams, scope)
+    viewer, caller, params = await authorize_and_read_params(RenewParams, scope)
     await cancel_running_order(viewer, params.to_certificate_id(caller.username))
     return Response(b"", 204)
 
@@ -420,7 +389,7 @@ async def dismiss_failed_request() -> Response:
     Removes the request's attempts and its alert. Returns 409 if the certificate exists, unless its latest attempt is
     a failed edit. Requires the scope `create`.
     """
-    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.CREATE)
+    viewer, caller, params = await authorize_and_read_params(RenewParams, Scope.CREATE)
     certificate_id = params.to_certificate_id(caller.username)
     await current_services().certificates.deletion.dismiss_failed_request(certificate_id, viewer.write_access)
     return Response(b"", 204)
@@ -487,7 +456,7 @@ async def list_attempts() -> Response:
     within the last two weeks, newest first. An attempt in progress is included. Requires the scope `read`.
     """
     query = parse_query(CertificateLookupQuery)
-    _set_request_certificate_names(query.issuer, query.domain, query.name)
+    set_request_certificate_names(query.issuer, query.domain, query.name)
     viewer = authenticate_api_caller()
     certificate_id = parse_certificate_lookup(authorize_and_set_request_owner(viewer, Scope.READ))
     return json_response(current_services().certificates.actions.get_attempts(certificate_id, viewer.read_access))
@@ -557,7 +526,7 @@ async def delete_named_certificate(name: str) -> Response:
 
 
 async def _read_certificate_response(issuer: str, domain: str, name: str) -> Response:
-    _set_request_certificate_names(issuer, domain, name)
+    set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
     owner = authorize_and_set_request_owner(viewer, Scope.READ)
     stored = await current_services().certificates.actions.get(
@@ -569,7 +538,7 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
 
 
 async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
-    _set_request_certificate_names(issuer, domain, name)
+    set_request_certificate_names(issuer, domain, name)
     with suppress(InvalidRequest):  # reported after the authentication
         if parse_query(DeleteCertificateQuery).revoke:
             current_request().audit_action = "certificate.revoke"
@@ -648,43 +617,6 @@ def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str
     return "; ".join(clauses)
 
 
-async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Viewer, Token, P]:
-    """Return the caller, the token with which it acts for the owner, and the request body.
-
-    If the caller lacks the scope, the error names the certificate.
-    """
-    viewer = authenticate_api_caller()
-    params = await read_json_body(params_class)
-    _set_request_certificate_names(
-        params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
-    )
-    return viewer, viewer.get_acting_token(authorize_and_set_request_owner(viewer, scope)), params
-
-
-async def _authorize_and_read_new_request() -> tuple[Viewer, Token, CertificateParams]:
-    """Like `_authorize_and_read_params`, but a request without an issuer gets the default issuer, if there is one.
-
-    An unknown field may be a misspelled `issuer`, and must not send internal names to a public CA.
-    """
-    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
-    default_issuer = current_services().settings.chosen_default_issuer
-    if (
-        default_issuer
-        and "issuer" not in await read_sent_field_names()
-        and not (params.issuer or current_request().ignored_fields)
-    ):
-        params = attrs.evolve(params, issuer=default_issuer)
-        _set_request_certificate_names(params.issuer, params.domain, params.name)
-    return viewer, caller, params
-
-
-def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:
-    by_name = {"name": name}
-    current_request().certificate_names = (
-        {"issuer": issuer, "domain": domain, **by_name} if issuer or include_empty else by_name
-    )
-
-
 async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
     """Return the certificate, with its private key only for the owner. Raises as `confirm_private_key_access` does."""
     if not (stored.private_key and gets_key_with_certificate(viewer, stored.certificate.owner)):
@@ -732,119 +664,3 @@ def _build_json_response(
     )
     response.set_etag(stored.certificate.version)
     return response
-
-
-@check_routes.post("/check")
-@describe_route(
-    {200: PreflightReportResponse},
-    body=CertificateParams,
-    query=OwnerQuery,
-    security=ANY_CALLER,
-    problems=(400, 401, 403, 408, 413, 500),
-    is_dry_run=True,
-)
-async def check_certificate() -> Response:
-    """Check a certificate request without ordering a certificate (dry run).
-
-    The status is 200 even if checks fail: see `ok` in the response. The node that receives the request runs the checks,
-    and changes nothing. Requires the scope `create`. The checks cover:
-
-    - the request: the names (including likely typos), the CSR, and the token's permissions;
-    - the CA: availability, profiles, and remaining rate limits;
-    - the challenge: the DNS zone of each record and its provider, unresponsive name servers, CAA records, and DNSSEC
-      errors.
-
-    For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
-    zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
-    """
-    _, caller, params = await _authorize_and_read_new_request()
-    reject_move_outside_update(params)
-    findings = await current_services().preflight.check_request(caller, params)
-    for key in filter(None, current_request().ignored_fields.split(", ")):
-        suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))
-        findings.append(
-            PreflightResult(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}")
-        )
-    return _build_check_report(findings)
-
-
-def _build_check_report(
-    findings: Sequence[PreflightResult], dns_challenge: str | msgspec.UnsetType = msgspec.UNSET
-) -> Response:
-    ok = all(finding.ok is not False for finding in findings)
-    return json_response(
-        PreflightReportResponse(ok=ok, findings=_convert_results(findings), dns_challenge=dns_challenge)
-    )
-
-
-@check_routes.post("/update/check")
-@describe_route(
-    {200: PreflightReportResponse},
-    body=UpdateCheckParams,
-    query=OwnerQuery,
-    security=ANY_CALLER,
-    problems=(400, 401, 403, 404, 408, 413, 500, 503),
-    is_dry_run=True,
-)
-async def check_certificate_update() -> Response:
-    """Check an update without changing the certificate (dry run).
-
-    Validates the update, and runs the checks of POST `/api/v1/certificate/check` if the update needs an order. The
-    status is 200 even if these checks fail: see `ok` in the response. Requires the scope `update`.
-    """
-    viewer, caller, params = await _authorize_and_read_params(UpdateCheckParams, Scope.UPDATE)
-    actions = current_services().certificates.actions
-    current = None
-    if params.moved_from:
-        current = actions.get_for_change(CertificateId.from_key(params.moved_from), caller)
-    update: CertificateParams = params
-    notes: list[PreflightResult] = []
-    if params.choose_challenge:
-        edited = current or actions.get_for_change(certificate_id_from_params(caller, params), caller)
-        update, notes = await complete_update(viewer, caller, params, edited)
-    choice = update.dns_challenge if notes else msgspec.UNSET
-    if not params.blockers_only:
-        return _build_check_report([*await check_update(caller, update, current), *notes], choice)
-    faults = await find_update_faults(caller, update, current)
-    return json_response(
-        PreflightReportResponse(
-            ok=not faults.blockers,
-            findings=_convert_results(faults.blockers),
-            risks=_convert_results(faults.risks),
-            dns_challenge=choice,
-        )
-    )
-
-
-def _convert_results(results: Sequence[PreflightResult]) -> list[PreflightCheckResponse]:
-    return [build_struct_from_attributes(PreflightCheckResponse, result) for result in results]
-
-
-@check_routes.post("/prepare")
-@describe_route(
-    {200: PreparedRequestResponse},
-    body=CertificateParams,
-    query=OwnerQuery,
-    security=ANY_CALLER,
-    problems=(400, 401, 403, 408, 413, 500, 503),
-    is_dry_run=True,
-)
-async def prepare_certificate_request() -> Response:
-    """Choose the issuer and the challenge of a request, as the web UI and the CLI do.
-
-    Changes nothing: send the chosen values with the request. Requires the scope `create`.
-    """
-    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
-    reject_move_outside_update(params)
-    params, notes = await complete_request(viewer, caller, params)
-    faults = await find_order_faults(caller, params)
-    return json_response(
-        PreparedRequestResponse(
-            issuer=params.issuer,
-            dns_challenge=params.dns_challenge,
-            notes=[note.detail for note in notes],
-            warnings=await list_duplicate_warnings(viewer, caller, params),
-            blockers=_convert_results(faults.blockers),
-            risks=_convert_results(faults.risks),
-        )
-    )

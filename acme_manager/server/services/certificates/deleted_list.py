@@ -38,7 +38,7 @@ from acme_manager.server.services.certificate_store.archive import (
     compute_version_deletion_id,
 )
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
-from acme_manager.server.services.revocation.revocation import UnrevokedCertificates
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _MAX_CONCURRENT_READS = 4

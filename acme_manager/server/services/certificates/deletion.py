@@ -59,11 +59,8 @@ from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.preflight.validation import check_token_may_modify
-from acme_manager.server.services.revocation.revocation import (
-    REVOCATION_ERRORS,
-    RevocationService,
-    is_revocation_refused,
-)
+from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.unrevoked import REVOCATION_ERRORS, is_revocation_refused
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job
 

@@ -16,8 +16,8 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.certificate_store.archive import CertificateArchive, compute_id_digest
-from acme_manager.server.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _SEARCH_TIMEOUT_SECONDS = 3.0  # a person waits; the next search continues with the keys that are known by then

@@ -14,7 +14,8 @@ from acme_manager.server.services.certificate_store.versions import (
     with_certificate_details,
 )
 from acme_manager.server.services.orders.records import OrderRecord
-from acme_manager.server.services.revocation.revocation import REVOCATION_ERRORS, RevocationService
+from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.unrevoked import REVOCATION_ERRORS
 
 _log = structlog.get_logger(__name__)
 

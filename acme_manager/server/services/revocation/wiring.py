@@ -10,9 +10,10 @@ from acme_manager.server.services.certificate_store.archive import (
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES
-from acme_manager.server.services.revocation.revocation import RevocationService, Revoker, UnrevokedCertificates
+from acme_manager.server.services.revocation.revocation import RevocationService, Revoker
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.revocation.signing import RevocationSigner
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
-from acme_manager.server.services.revocation.revocation import UnrevokedCertificates
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from tests.unit.server.services.harness import ALICE, Harness, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
