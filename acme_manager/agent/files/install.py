@@ -5,6 +5,14 @@ the folder of a version. A new version is written next to the others and flushed
 dangling at first. Then one rename of `current` switches all paths at once, so they never mix two versions, even if the
 agent or the host crashes.
 
+An installation locks the folder of the versions, and may be interrupted after any step:
+
+    Step                                            Public paths show   After an interruption, the next installation
+    1. Write and flush the folder `.new-N`          the old version     deletes the folder
+    2. Rename that folder to `N`                    the old version     deletes `N` as an unused version
+    3. Delete unused versions, and link new paths   the old version     deletes `N` as an unused version
+    4. Point `current` at `N`                       the new version     keeps `N` for a rollback
+
 Existing plain files, from the Go original or placed manually, first become a version of their own: each is replaced by
 a link to the same content, and only then does `current` move.
 

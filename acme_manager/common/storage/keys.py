@@ -71,7 +71,29 @@ def build_private_key_backup_path(prefix: str, certificate_id: CertificateId) ->
 
 
 class OnRestore(enum.Enum):
-    """What a restore does with a kind of record. Every kind has to declare that."""
+    """What a restore does with a kind of record. Every kind has to declare that.
+
+    The restore rule: restored data replaces the current data, but must not silently undo a decision about access or
+    alerts. Such a decision is applied again where a newer copy survives. Otherwise, an administrator is asked to check
+    the decision in the review that a restore opens (services/access/restore_review.py).
+
+    Which newer copy survives depends on how storage goes back in time:
+
+                Rollback under running nodes            Restore command, while no node runs
+        KEEP    the nodes' copy is written again        restored, and reviewed
+        MERGE   union with the nodes' copy              union with the overwritten data, if any
+        REVIEW  restored, and reviewed                  restored, and reviewed
+        ERASE   erased                                  erased
+
+    Certificates and tokens have no `RecordKind`, and are treated like REVIEW. So a revoked token can come back.
+
+    An incomplete copy never deletes: KEEP repeats a deletion only if the nodes had loaded the whole collection.
+    Otherwise, the restored entry stays, and is reviewed. Running nodes also merge their observations
+    (`Writes.PERIODIC`) into a REVERT kind.
+
+    A rollback is detected in ring/storage_guard/, and repaired by services/leader/reconciler.py and
+    services/collections/synchronizer.py. The commands use facts.py and restore_record.py in services/backup/.
+    """
 
     OMIT = "is left out of backups, because a restored cluster recreates the records"
     ERASE = "is erased, because the restored data doesn't show which of these credentials had ended"

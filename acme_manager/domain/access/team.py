@@ -22,8 +22,8 @@ class TeamSettings:
 
     names: tuple[str, ...] = ()  # patterns, as tokens have them
     issuers: tuple[str, ...] = ()  # patterns
-    most_certificates: int = 0
-    orders_a_week: int = 0
+    most_certificates: int = 0  # the certificate quota
+    orders_a_week: int = 0  # the weekly order limit
     max_token_days: int = 0  # how long a new token may be valid, including renewals by its holder
     groups: tuple[str, ...] = ()
     contact: str = ""  # shown to people who need this team's approval

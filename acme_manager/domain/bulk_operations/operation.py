@@ -196,7 +196,7 @@ class BulkOperation:
     to: str = ""  # MOVE: the target issuer
     new_key_type: str = ""  # REPLACE: of the new keys; empty: as before
     until: int = 0  # processing is spread out until this time
-    calm: bool = False  # renewals respect the renewal calendar
+    calm: bool = False  # the stored name of `respects_calendar`
     share: int = 0  # for a drill: the percentage of the selected certificates
     outcome: DrillResult | None = None  # of a finished drill
     created_by: str = ""
@@ -208,6 +208,11 @@ class BulkOperation:
     ended_at: int = 0
     left: int = 0  # after the end: unprocessed certificates; if DONE, these had been removed
     failures: tuple[BulkOperationFailure, ...] = ()  # if aborted: failed attempts; for a drill: undeployed certificates
+
+    @property
+    def respects_calendar(self) -> bool:
+        """Whether renewals respect the renewal windows and freezes."""
+        return self.calm
 
     @property
     def revokes(self) -> bool:
@@ -263,7 +268,7 @@ class BulkOperation:
 
         After a pause, the remaining certificates keep their density.
         """
-        if not (self.until or self.calm):
+        if not (self.until or self.respects_calendar):
             return 0
         return self.since + int(
             (max(self.until, self.since) - self.since) * compute_jitter_fraction(f"{self.id} {certificate.key}")
@@ -394,7 +399,7 @@ def compute_bulk_requirements(
     return BulkOperationRequirements(
         force_reason=force_reason,
         scheduled_at=earliest.compute_scheduled_time(certificate) if earliest else 0,
-        respect_calendar=earliest is not None and earliest.calm,
+        respect_calendar=earliest is not None and earliest.respects_calendar,
         hold_reason=hold_reason,
         held_by=holding.id if holding else "",
         new_key=awaiting_key.id if awaiting_key else "",

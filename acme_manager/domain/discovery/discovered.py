@@ -80,8 +80,8 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     serial: str  # lower-case hex
     issuer: str  # the display name from the certificate
     encryption: str  # as in Certificate
-    begins: int
-    ends: int
+    begins: int  # notBefore
+    ends: int  # notAfter
     since: int  # when this or an earlier certificate for the same names was first seen at the location
     seen: int
     by: str

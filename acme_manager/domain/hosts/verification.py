@@ -29,7 +29,7 @@ class CertificateProperties(msgspec.Struct, frozen=True):
     names: frozenset[str]  # in lower case
     key_type: str
     begins: datetime
-    ends: datetime
+    ends: datetime  # notAfter
     issuer: str = ""  # the organization of the CA, which stays when the CA rotates intermediates; empty: unknown
     self_signed: bool = False
 

@@ -404,7 +404,7 @@ class Ring(Cluster):
             "terms_lost": self.election.terms_lost,
             "voters": list(self.voters),
             "storage_refused": self.storage.error is not None,
-            "strangers": self.member_registry.list_foreign_nodes(),
+            "strangers": self.member_registry.list_foreign_nodes(),  # nodes of other clusters
             "heartbeats": self.heartbeats,
             **self.swim.membership.statistics(),
             "map": {

@@ -28,8 +28,6 @@ from acme_manager.server.http_server.responses.paging import PageQuery, paginate
 
 routes = Blueprint("teams", __name__, url_prefix="/api/v1/team")
 
-"""The API's names for fields of `Team`. The old names stay in storage, and keep working in the API."""
-
 RESTRICTING_FIELDS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "max_token_days", "guards"})
 """The fields that PUT keeps if they are omitted, because emptying them would grant rights."""
 
@@ -49,10 +47,10 @@ class TeamResponse(msgspec.Struct, frozen=True, kw_only=True):
     approved_names: list[str]
     certificates: int
     ordered_this_week: int
-    most_certificates: int
-    orders_a_week: int
-    guards: list[str]
-    agreed: list[str]
+    most_certificates: int  # the old name of `max_certificates`
+    orders_a_week: int  # the old name of `max_orders_per_week`
+    guards: list[str]  # the old name of `protected_names`
+    agreed: list[str]  # the old name of `approved_names`
 
 
 @attrs.frozen(kw_only=True)

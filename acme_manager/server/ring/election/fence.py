@@ -1,6 +1,19 @@
 """The fence record in storage, which orders the leaders' terms and lists the voters.
 
-See docs/internals/leadership.md.
+A lease (leases.py) tells a node when to stop leading. The fence record adds three rules that storage decides:
+
+- A term begins with a check-and-set write of the record (candidacy.py). Of two candidates that have read the same
+  version, at most one becomes the leader.
+- The leader rereads the record before an action such as an order or a revocation (`confirm_leadership`), and steps down
+  if the record has a newer term.
+- The leader rewrites the record periodically, and steps down if it can't (term.py). So a node without a majority can
+  find out that no leader is left (takeover.py).
+
+Storage can't make the write of another record depend on the fence record. A former leader's write may therefore arrive
+in the next term, and only that write's own check-and-set can stop it. services/state/access_changes.py explains how a
+new leader makes such writes fail.
+
+docs/internals/leadership.md has the complete protocol, with its timing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,18 @@
 """Leader leases: their durations, the holder's side and the voter's side.
 
-Only durations are compared, never the clocks of two machines.
+The invariant: at most one node has a valid lease. A lease consists of promises from a majority of the voters. A voter
+is bound to one holder at a time, and two majorities of one voter list always overlap.
+
+So a holder must stop relying on a promise before the voter considers itself free:
+
+    holder    sends the request |------ trusted seconds ------|
+    voter          receives the request |-------- promised seconds --------|
+
+The holder counts from the earlier event, and shortens the duration by the possible clock drift. A delayed message can
+therefore only shorten the usable lease. Only durations are compared, never the clocks of two machines.
+
+Promises are not stored: `LeaseVoter` explains why a restart is safe. A lease can't recall a write that was already
+sent: see fence.py.
 """
 
 from __future__ import annotations
@@ -105,10 +117,6 @@ class LeaderLease:
 def _get_majority_time(time_by_voter: Mapping[str, float], voters: Collection[str]) -> float:
     times = sorted((time_by_voter.get(voter, -math.inf) for voter in voters), reverse=True)
     return times[majority_size(len(times)) - 1]
-
-
-# A voter is bound to at most one holder at any time. That alone prevents split brain, because two majorities of one
-# voter list always overlap.
 
 
 class LeaderClaim(msgspec.Struct, frozen=True):

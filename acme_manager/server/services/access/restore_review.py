@@ -1,7 +1,8 @@
 """Keeps a restore of storage from silently undoing revocations.
 
 A restore brings back the credentials that were revoked since the backup, and nothing in the restored data says which
-ones. So every restore opens a review, which raises an alert until an administrator completes it.
+ones. So every restore opens a review, which raises an alert until an administrator completes it. `OnRestore` in
+common/storage/keys.py states the restore rule.
 
 Agents may prove later that a certificate was revoked since the backup. Its host may have been locked out, and now has a
 valid token again. The names of that certificate are therefore on hold until the review is complete. If the certificate

@@ -1,4 +1,7 @@
-"""Records in restored storage that a restore took place, so that the nodes ask an administrator to review it."""
+"""Records in restored storage that a restore took place, so that the nodes ask an administrator to review it.
+
+`OnRestore` in common/storage/keys.py states the restore rule.
+"""
 
 from __future__ import annotations
 

@@ -300,7 +300,7 @@ class BulkOperations:
             to=validate_target_issuer(kind, params, self.deps.settings.issuers.keys()),
             new_key_type=parse_key_type(params.new_key_type).lower() if params.new_key_type else "",
             until=now + params.days * MILLISECONDS_PER_DAY if params.days else 0,
-            calm=bool(params.days or params.share) and not params.any_time,
+            calm=bool(params.days or params.share) and not params.any_time,  # respect the renewal calendar
             share=params.share,
             created_by=created_by,
             # Covers all existing certificates, even if a clock was ahead. ARI windows are compared with the present.

@@ -291,7 +291,7 @@ class BulkOperationPreviewer:
         common = self.deps.settings.common
         if operation.until and exceeds_requested_days:
             yield "the CAs' rate limits don't allow finishing within the requested days: see the estimated duration"
-        if operation.calm and (common.renewal_windows or common.renewal_freezes):
+        if operation.respects_calendar and (common.renewal_windows or common.renewal_freezes):
             yield (
                 "renewals are restricted by common.renewal_windows or renewal_freezes: certificates with no allowed"
                 " time within the requested days are replaced later, unless you set 'any_time'"

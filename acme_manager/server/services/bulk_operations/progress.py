@@ -76,9 +76,9 @@ class BulkOperationProgress(msgspec.Struct, frozen=True, kw_only=True):
     def summary(self) -> str:
         """The progress as a sentence fragment for users."""
         removed = f", {self.removed:,} deleted in the meantime" if self.removed else ""
-        spared = f", {self.spared:,} with earlier versions that were not revoked" if self.spared else ""
+        not_revoked = f", {self.spared:,} with earlier versions that were not revoked" if self.spared else ""
         unserved = f", {self.unserved:,} not deployed yet" if self.unserved else ""
-        return f"{self.done:,} of {self.total:,} done{removed}{spared}{unserved}"
+        return f"{self.done:,} of {self.total:,} done{removed}{not_revoked}{unserved}"
 
     @classmethod
     def from_finished_operation(cls, operation: BulkOperation) -> BulkOperationProgress:

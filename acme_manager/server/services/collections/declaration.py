@@ -66,7 +66,7 @@ class Declaration(Generic[T]):
     """Everything that distinguishes one collection from another."""
 
     kind: RecordKind
-    """The path in storage, and the rollback rule: memory wins (KEEP), union (MERGE), or else storage wins."""
+    """The path in storage, and the restore rule, which `OnRestore` explains."""
     title: str
     """The entries' name for people, in the plural."""
     entry_type: type[T] | Codec[T]

@@ -343,6 +343,7 @@ class Synchronizer(Generic[T]):
         return declaration.merge_encoded(key, stored, copy) if declaration.merge else stored
 
     def _choose_after_rollback(self, key: str, stored: bytes | None, copy: bytes | None) -> bytes | None:
+        """Apply the restore rule (`OnRestore`) to an entry, and note what the review has to list."""
         declaration = self._declaration
         rule = declaration.kind.on_restore
         is_complete = self.status == LoadStatus.COMPLETE and self._deps.state.loaded.is_set()

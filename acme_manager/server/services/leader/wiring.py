@@ -68,6 +68,7 @@ def make_leader_services(
         snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
     )
     _schedule_collection_tasks(deps)
+    # The worker of the index snapshot keeps its old name, which is a metric label.
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
     return LeaderServices(reconciler=reconciler, rollbacks=rollbacks)
 

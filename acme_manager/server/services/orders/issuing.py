@@ -4,7 +4,7 @@ The steps are: place the order at a CA, write its record, solve the challenges, 
 store it, revoke the old one if requested, and delete the record. The steps up to the download are in driver.py.
 
 The record is written before anything becomes visible, and deleted last. A process that finds a record can tell from the
-versions of the stored secret whether the certificate has already been stored.
+versions of the stored secret whether the certificate has already been stored (recovery.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,19 @@
-"""Pure decisions: which certificate an order replaces, and what to do with an interrupted order."""
+"""Pure decisions: which certificate an order replaces, and what to do with an interrupted order.
+
+Storing a certificate and deleting its order's record are two writes, so a record does not prove that the order is
+unfinished. The record therefore has `expected`, the version of the certificate's secret that the order was to replace.
+A new leader repeats the request of each record (leader/reconciler.py). That request, or any other request for the same
+certificate, first compares the record with storage:
+
+    Stored certificate          Request     Action
+    newer than `expected`       any         FINISH: revoke the old certificate if requested, and delete the record
+    at `expected`, or none      the same    RESUME: continue the same order at the CA, with the same key
+    at `expected`, or none      another     ABANDON: remove the challenge responses, and delete the record
+    older than `expected`       any         ABANDON
+
+Requests that differ only in metadata, such as labels, count as the same. An edit of metadata also creates a version,
+which must not look like the order's result. So issuing.py merges such edits into the record before the comparison.
+"""
 
 from __future__ import annotations
 

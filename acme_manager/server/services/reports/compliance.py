@@ -73,7 +73,7 @@ class LeafCertificateDetails(msgspec.Struct, frozen=True, kw_only=True, gc=False
     signature: str
     purposes: str
     begins: datetime
-    ends: datetime
+    ends: datetime  # notAfter
 
     @classmethod
     def from_pem(cls, pem: str) -> LeafCertificateDetails:
