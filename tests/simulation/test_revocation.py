@@ -6,6 +6,8 @@ import pytest
 
 from tests.simulation.revocation import main, simulate
 
+pytestmark = pytest.mark.starts_first
+
 
 def test_mass_revocation_replaces_fleet_within_rate_limits(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--certificates", "100"]) == 0

@@ -1,4 +1,4 @@
-"""Moves the test run into a network namespace of its own, which has only loopback.
+"""Moves a pytest process into a network namespace of its own, which has only loopback.
 
 Every program that a test starts inherits the namespace. So the agent can discover and probe only services that the
 tests have started, and no test reaches anything outside the run.

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import trio
 
-from tests.integration.agent.web_host import ADDRESS, WebHost
+from tests.integration.agent.web_host import WebHost
+from tests.support.loopback_address import ADDRESS
 from tests.support.servers.pebble import Pebble
 
 CERTBOT = Path(sys.executable).with_name("certbot")

@@ -14,8 +14,9 @@ from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
 from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx
-from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
+from tests.integration.agent.web_host import served_certificate, web_host
 from tests.support.agent import agent_of
+from tests.support.loopback_address import ADDRESS
 from tests.support.node import node
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.bind import bind

@@ -20,9 +20,10 @@ from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.domain.certificates.keys import key_to_pem
 from tests.integration.agent.certbot_host import SERVER, certbot, reload_nginx
-from tests.integration.agent.web_host import ADDRESS, TLS, Administrator, served_certificate, web_host
+from tests.integration.agent.web_host import TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
 from tests.support.agent import agent_of
+from tests.support.loopback_address import ADDRESS
 from tests.support.node import API_KEY, node
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.bind import bind

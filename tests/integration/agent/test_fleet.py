@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.bench.agents import time_to_served
 from tests.support.program import WAIT_TIMEOUT_SECONDS
+
+pytestmark = pytest.mark.vault
 
 AGENTS = 3
 

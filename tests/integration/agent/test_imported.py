@@ -16,10 +16,11 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.planning.model import StepAction
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import EXPIRY, INTERMEDIATE, ROOT, sign_csr
-from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
+from tests.integration.agent.web_host import served_certificate, web_host
 from tests.integration.site import case, eventually, open_site
 from tests.support.admin_cli import run_cli
 from tests.support.agent import agent_of
+from tests.support.loopback_address import ADDRESS
 
 DOMAIN = "www.example.test"
 CREATE_CA = (

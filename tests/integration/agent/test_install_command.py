@@ -10,9 +10,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.run import INCOMPLETE
-from tests.integration.agent.web_host import ADDRESS, PLAIN, SECRET, TLS, Administrator, served_certificate, web_host
+from tests.integration.agent.web_host import PLAIN, SECRET, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import case, eventually, leaf, open_site
 from tests.support.cluster import open_cluster
+from tests.support.loopback_address import ADDRESS
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
 
 

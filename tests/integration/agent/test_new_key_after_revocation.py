@@ -13,6 +13,8 @@ from tests.support.agent import agent_of
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
 
+pytestmark = pytest.mark.vault
+
 WORKER = {"issuer": CLIENT_ISSUER, "domain": "worker"}
 
 

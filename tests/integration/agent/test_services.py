@@ -17,6 +17,8 @@ from scripts.packages.system import DebianContainer
 from scripts.support.markdown_pages import blocks
 from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, wait_for_shell_condition
 
+pytestmark = pytest.mark.starts_first
+
 PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")
 NOT_STARTED = ("Apache", "Tomcat and Java keystores")  # the headings of services that this test does not run
 CONFIG = "".join(

@@ -20,13 +20,12 @@ import httpx
 import trio
 
 from acme_manager.common.config import dotenv
+from tests.support.loopback_address import ADDRESS, reserve_address
 from tests.support.preloaded_script import preloaded
 from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, get, new_folder
 
 ROOT = Path(__file__).parents[3]
 CLIENT = Path(sys.executable).with_name("acme-manager-client")
-ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
-"""Where nothing else has port 443."""
 IMPORTS = f"""
 from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli import setup_host
@@ -124,15 +123,16 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
     command.chmod(0o755)
     argv = ("nginx", "-e", "stderr", "-p", str(where), "-c", str(config), "-g", "daemon off;")
     nginx = Program(argv=argv, folder=where)
-    nginx.start()
-
-    await nginx.ready(lambda: get(f"http://{ADDRESS}/"))  # the port is open before a worker and the PID file exist
-    try:
-        with preloaded(folder, CLIENT, IMPORTS) as program:
-            (where / "bin/acme-manager-client").symlink_to(program)
-            yield WebHost(folder=where, site=site, nginx=nginx)
-    finally:
-        nginx.kill()
+    async with reserve_address():
+        nginx.start()
+        # The port is open before a worker and the PID file exist.
+        await nginx.ready(lambda: get(f"http://{ADDRESS}/"))
+        try:
+            with preloaded(folder, CLIENT, IMPORTS) as program:
+                (where / "bin/acme-manager-client").symlink_to(program)
+                yield WebHost(folder=where, site=site, nginx=nginx)
+        finally:
+            nginx.kill()
 
 
 class Administrator:

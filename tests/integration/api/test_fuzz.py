@@ -26,6 +26,8 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import reject_challenge_lookup
 
+pytestmark = [pytest.mark.exhaustive, pytest.mark.starts_first]
+
 _FUZZ = settings(
     deadline=None,
     phases=[Phase.generate],

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import attrs
 import httpx
+import pytest
 import trio
 
 from acme_manager.common.util.concurrency import run_in_background
@@ -26,6 +27,8 @@ from tests.integration.site import eventually, leaf
 from tests.support.cluster import SHORT_LEASE, ZONE, Cluster, open_cluster
 from tests.support.faults import FaultProxy, Forward, Hold, HungUp, Reply
 from tests.support.node import Node
+
+pytestmark = pytest.mark.starts_first
 
 LIFE = 24  # seconds, on a machine that has nothing else to do
 CERTIFICATES = 5

@@ -18,7 +18,7 @@ from tests.support.mounts import MOUNTS
 from tests.support.servers.kubernetes_api import SERVICE
 from tests.support.stateful_set import Pods, open_pods
 
-pytestmark = MOUNTS
+pytestmark = [MOUNTS, pytest.mark.starts_first]
 
 TRAFFIC_RATES = pytest.mark.parametrize("pause_seconds", [0.5, pytest.param(0.2, marks=pytest.mark.long)])
 

@@ -25,7 +25,10 @@ from tests.integration.site import case
 from tests.support.agent import agent_of
 from tests.support.namespace_hosts import why_no_hosts
 
-pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network")
+pytestmark = [
+    pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network"),
+    pytest.mark.starts_first,
+]
 
 
 @attrs.frozen(kw_only=True)

@@ -32,7 +32,10 @@ from tests.support.agent import Agent, agent_of
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.self_signed import write_certificate
 
-pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network")
+pytestmark = [
+    pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network"),
+    pytest.mark.starts_first,
+]
 
 OWNER = "web"
 MAX_RUNS_UNTIL_AGREEMENT = 4

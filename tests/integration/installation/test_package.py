@@ -9,6 +9,7 @@ from collections.abc import Collection
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 
+import pytest
 import trio
 
 from acme_manager import __version__
@@ -17,6 +18,8 @@ from scripts.packages.builder import DEBIAN, SERVER, PackageBuilder
 from scripts.support import website
 from tests.integration.dns.shipped import write_program
 from tests.integration.site import names, nothing_left, open_site
+
+pytestmark = pytest.mark.starts_first
 
 ROOT = Path(__file__).parents[3]
 START = ROOT / "scripts/packages/start_programs.py"

@@ -80,6 +80,7 @@ async def test_acme2certifier(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.vault
 async def test_openbao_or_vault(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as challenge_server,

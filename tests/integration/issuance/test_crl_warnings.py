@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 import httpx
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -13,6 +14,8 @@ from acme_manager.common.util.clock import SystemClock
 from tests.integration.site import case, eventually
 from tests.support.go_clock import set_clock
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
+
+pytestmark = pytest.mark.vault
 
 
 async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path):

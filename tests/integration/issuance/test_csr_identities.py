@@ -22,6 +22,8 @@ from tests.integration.issuance.helpers import without_csr_checks
 from tests.integration.issuance.pki_site import open_pki_site
 from tests.unit.server.web.browser import Browser
 
+pytestmark = pytest.mark.vault
+
 ZONE = ".shop.example.com"
 FOREIGN = ("admin", "*.example.com", "api.pay.example.com", "10.0.0.1", "boss@example.com", "Jane Doe")
 FOREIGN_SANS = (

@@ -28,6 +28,8 @@ from tests.integration.issuance.recovery import back_up, lose_everything_and_res
 from tests.support.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
 
+pytestmark = pytest.mark.starts_first
+
 # The steps that revoke every entry take the longest, and share the machine with other tests.
 STEP_TIMEOUT_SECONDS = 3 * 3600
 REVOCATIONS_PER_LOGIN = 5000  # a login expires after an hour

@@ -34,6 +34,8 @@ from tests.unit.server.acme_server.harness import csr_for
 from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.vault
+
 SHOP = {"issuer": "private", "domain": "shop.example.com"}
 SHOP_ID = CertificateId("alice", "private", "shop.example.com")
 

@@ -135,6 +135,7 @@ async def created_by_the_offline_recipe(folder):
     return {"offline recipe": signed}
 
 
+@pytest.mark.vault
 async def test_pkilint_objects_only_to_kinds_of_names_that_it_does_not_know(tmp_path):
     issued = await created_by_the_offline_recipe(tmp_path)
     async with openbao(tmp_path) as bao:

@@ -6,6 +6,7 @@ import json
 
 import attrs
 import httpx
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -26,6 +27,8 @@ from tests.support.servers.openbao import OpenBao, openbao
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.web.browser import administrator
+
+pytestmark = pytest.mark.vault
 
 SIGN_AND_REVOKE = """
 path "pki/sign/*" { capabilities = ["update"] }

@@ -8,6 +8,7 @@ import shutil
 import sys
 from pathlib import Path
 
+import pytest
 import trio
 
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
@@ -95,6 +96,7 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
         assert await site.accepts_each(*clients, forgotten) == [True, False, False, False, False]
 
 
+@pytest.mark.vault
 async def test_revocations_survive_a_snapshot_of_the_operators_own_storage(tmp_path):
     async with mutual_tls(tmp_path) as site:
         bao = site.bao
@@ -153,6 +155,7 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
             assert await site.accepts_each(clients[0], renewed, newest) == [False, False, True]
 
 
+@pytest.mark.vault
 async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prevent_a_transfer(tmp_path):
     async with mutual_tls(tmp_path, embedded=True) as site, site.node.anonymous(**AS_ADMINISTRATOR) as admin:
         names = ("deleted", "renewed")

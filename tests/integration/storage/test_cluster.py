@@ -26,6 +26,8 @@ from tests.support.faults import balancer
 from tests.support.servers.openbao import CERTIFICATES, OpenBao, call, product
 from tests.support.servers.openbao_cluster import OpenBaoCluster, openbao_cluster
 
+pytestmark = pytest.mark.vault
+
 __all__ = ["folder"]
 del test_ambiguous_paths_are_rejected  # noqa: F821 no server is asked
 del test_200_concurrent_writers_all_succeed  # noqa: F821 that is about volume

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import attrs
+import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
@@ -15,6 +16,8 @@ from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.storage.vault import open_vault
 from scripts.support.markdown_pages import ROOT, blocks
 from tests.support.servers.openbao import OpenBao, product
+
+pytestmark = pytest.mark.vault
 
 
 async def test_the_set_up_that_is_documented_works(

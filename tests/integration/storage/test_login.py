@@ -24,6 +24,8 @@ from tests.integration.storage.roles import make_role
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao
 
+pytestmark = pytest.mark.vault
+
 DUE = 0.7 * 3600  # seconds after a login for an hour, when its token is to be renewed
 
 

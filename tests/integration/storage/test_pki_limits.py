@@ -14,6 +14,8 @@ from tests.fakes.hierarchy import make_ca, to_pem
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import openbao
 
+pytestmark = pytest.mark.vault
+
 
 async def test_serial_number_is_added_to_a_crl_of_more_than_one_mebibyte(tmp_path):
     root = make_ca("Root")

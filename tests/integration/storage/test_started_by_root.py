@@ -21,7 +21,10 @@ import yaml
 from tests.integration.site import eventually
 from tests.support.program import PATH, Program, free_ports, get
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+pytestmark = [
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user"),
+    pytest.mark.starts_first,
+]
 
 USER, ADDRESS, ABSENT = 65534, "127.0.0.1", "127.0.0.2"
 AS_USER = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")

@@ -68,34 +68,6 @@ async def test_forked_server_behaves_like_the_command_and_dies_with_its_parent(t
     await _ended(int(starter.stdout))
 
 
-async def test_parallel_test_runs_exit_when_the_runner_is_killed(tmp_path: Path) -> None:
-    (tmp_path / "pytest.ini").touch()
-    (tmp_path / "test_endless.py").write_text("""if True:
-        import signal
-        def test_it():
-            open("fifo", "w").close()
-            signal.alarm(120)  # whatever happens to us
-            signal.pause()
-    """)
-    os.mkfifo(tmp_path / "fifo")
-    body = """if True:
-        import os
-        from tests.__main__ import start
-        print(start(["test_endless.py"], nice=True).process.pid, flush=True)
-        open("fifo").close()  # returns once the test runs
-        os.kill(os.getpid(), 9)
-    """
-    starter = await trio.run_process(
-        [sys.executable, "-c", body],
-        cwd=tmp_path,
-        env={"PATH": PATH, "PYTHONPATH": str(Path(__file__).parents[3]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_stdout=True,
-        check=False,
-    )
-    assert starter.returncode == -signal.SIGKILL
-    await _ended(int(starter.stdout))
-
-
 async def test_openbao_lets_our_role_write_and_list_and_nothing_else(tmp_path: Path) -> None:
     async with openbao(tmp_path) as bao:
         token = await _log_in(bao.url, bao.role_id, bao.secret_id)

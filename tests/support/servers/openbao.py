@@ -8,7 +8,6 @@ sealed server with auto-unseal can't be unsealed without a restart.
 from __future__ import annotations
 
 import json
-import os
 import secrets
 import signal
 from collections.abc import AsyncIterator
@@ -21,6 +20,7 @@ import attrs
 import httpx
 
 from acme_manager.server.embedded_storage.program import find_openbao_binary
+from tests.support import storage_program
 from tests.support.network_location import trusting
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, Address, Program, free_port, new_folder
 from tests.support.server_pool import lent
@@ -30,7 +30,6 @@ CERTIFICATES = "certificates"
 TOKENS = "tokens"
 POLICY = Path(__file__).parents[3] / "config" / "vault-policy.hcl"  # the shipped policy
 _ROLE = "acme-manager"
-_CHOSEN = os.environ.get("ACME_MANAGER_TEST_VAULT", "")  # read before tests remove it
 
 
 @attrs.frozen
@@ -49,16 +48,16 @@ class Product:
 @cache
 def product() -> Product:
     """Return HashiCorp Vault if selected, otherwise OpenBao. Raises EmbeddedStorageUnusable if it is not installed."""
-    if Path(_CHOSEN).name == "vault":
+    if Path(storage_program.selected_path).name == "vault":
         return Product(
-            _CHOSEN,
+            storage_program.selected_path,
             disk="file",
             namespaces=False,
             counts_strings=False,
             standbys_read=False,
             allows_fast_autopilot=False,
         )
-    return Product(_CHOSEN or find_openbao_binary())
+    return Product(storage_program.selected_path or find_openbao_binary())
 
 
 @attrs.frozen(kw_only=True)

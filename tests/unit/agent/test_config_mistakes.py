@@ -20,6 +20,8 @@ from acme_manager.common.util.clock import SystemClock
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 RECORD = ".acme-manager-client.json"

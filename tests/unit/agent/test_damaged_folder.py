@@ -20,6 +20,8 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.certificate import certificate_from_json, certificate_to_json
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW = {"name": "www", "domain": "www.example.com", "issuer": "ca", "key_type": "ec256", "key_renewal": "keep"}

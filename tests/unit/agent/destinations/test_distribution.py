@@ -25,6 +25,8 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.destinations.devices import Device, device, noted, program_in
 from tests.unit.agent.harness import Host, fill, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 FW: dict[str, Any] = {"domain": "fw.example.com", "issuer": "ca"}

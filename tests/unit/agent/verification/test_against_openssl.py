@@ -32,6 +32,8 @@ from acme_manager.domain.certificates.keys import build_x509_name, key_to_pem
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from tests.unit.agent.verification.scripted_server import long_probe_timeout, server
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["long_probe_timeout"]
 
 NAMES = ("example.test", "www.example.test", "shop.example.test", "*.example.test", "a.shop.example.test", "other.test")

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import attrs
+import pytest
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate, ListedCertificate
 from acme_manager.agent.planning.model import PlanInput, StepAction
@@ -20,6 +21,8 @@ from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS, cert
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from tests.unit.server.api.audit.helpers import open_audited
 from tests.unit.server.web.browser import administrator
+
+pytestmark = pytest.mark.exhaustive
 
 ROOT = Path(__file__).parents[4]
 ADDED = {

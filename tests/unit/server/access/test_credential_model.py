@@ -9,13 +9,14 @@ import random
 
 import pytest
 
+from tests.support.seeds import split_seeds
 from tests.unit.server.access.credential_model import Site
 from tests.unit.server.acme_server.harness import open_acme_test_server
 
 STEPS = 25
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))])
+@pytest.mark.parametrize("seed", split_seeds(range(24), in_ci=2))
 async def test_credentials_obtain_exactly_what_the_model_allows(seed):
     site = Site(random.Random(seed))
     steps_left = STEPS

@@ -50,7 +50,7 @@ async def test_reads_and_refusals_match_the_matrix(given, packages):
 
 
 def allowed_writes():
-    """Each write needs a node of its own, so the default run takes one allowed principal for each route."""
+    """Each write needs a node of its own, so CI takes one allowed principal for each route."""
     for route in ROUTES:
         if route.is_write:
             *_, representative = (route.allowed & ~OTHER_TEAM) or route.allowed
@@ -59,6 +59,7 @@ def allowed_writes():
                 yield pytest.param(route, principal, id=f"{route.rule} as {principal.name}", marks=marks)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("route", "principal"), list(allowed_writes()))
 async def test_allowed_write_takes_effect(route, principal, packages):
     async with open_scene(packages, route.given) as scene:

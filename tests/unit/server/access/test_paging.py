@@ -23,6 +23,8 @@ from tests.unit.server.access.harness import DOMAIN, HOST, Scene, open_scene
 from tests.unit.server.access.principals import Principal
 from tests.unit.server.services.catalogue.harness import certificate
 
+pytestmark = pytest.mark.exhaustive
+
 PAGE_SIZE = 2
 MAX_PAGES = 60
 

@@ -18,6 +18,8 @@ from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.socket_server import SOON, Server, open_server
 from tests.unit.server.services.harness import ALICE, MovableClock
 
+pytestmark = pytest.mark.exhaustive
+
 PROXIED = ({"X-Forwarded-For": "192.0.2.7"}, {"Via": "1.1 proxy"}, {"Forwarded": "proto=https"})
 RENEW = "/api/v1/operations/renew"
 

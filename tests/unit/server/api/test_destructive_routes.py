@@ -15,6 +15,8 @@ from tests.unit.server.access.routes import NO_BODY, ROUTES, fill_placeholders
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 # Independent of the routes' own declarations: what the path says about a route.
 DESTRUCTIVE_PATH = re.compile(
     r"revoke|revocations$|retire|replace|rotate|lock-out|offboard|withdraw|transfer|move|abort"

@@ -5,8 +5,12 @@ from __future__ import annotations
 import sys
 from collections import Counter
 
+import pytest
+
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.unit.server.api.harness import Api, open_api
+
+pytestmark = pytest.mark.exhaustive
 
 _OTHERS = 1000
 _PATHS = (

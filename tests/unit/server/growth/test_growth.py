@@ -183,17 +183,24 @@ def _drop_repeated_single_values(operations: Sequence[Operation]) -> list[Operat
     return reduced
 
 
-@pytest.mark.parametrize("is_exhaustive", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "max_bytes",
+    [
+        pytest.param(0, id="stored data only"),
+        pytest.param(_DEFAULT_PARAMETER_BYTES, marks=pytest.mark.exhaustive),
+        pytest.param(MAX_BODY_BYTES, marks=pytest.mark.long),
+    ],
+)
 @pytest.mark.usefixtures("reused_alert_count")  # the Overview page still collects the alerts
-async def test_work_is_linear_in_stored_data_and_in_every_parameter(is_exhaustive: bool) -> None:
+async def test_work_is_linear_in_stored_data_and_in_every_parameter(max_bytes: int) -> None:
     async with open_filled_node(_USUAL_RECORDS) as small, open_filled_node(_SCALE * _USUAL_RECORDS) as large:
         operations = [*await list_api_operations(small), *await list_ui_operations(small)]
         assert sum(len(operation.parameters) for operation in operations) > 500
         operations.sort(key=lambda operation: operation.method != "GET")  # writes invalidate caches
-        max_bytes = MAX_BODY_BYTES
-        if not is_exhaustive:
+        if max_bytes == 0:
+            operations = [attrs.evolve(operation, parameters=[]) for operation in operations]
+        elif max_bytes < MAX_BODY_BYTES:
             operations = _drop_repeated_single_values(operations)
-            max_bytes = _DEFAULT_PARAMETER_BYTES
         checks: list[tuple[str, Callable[[], Awaitable[str]]]] = [
             (f"worker '{name}'", functools.partial(_compare_stored_data, small, large, name)) for name in small.workers
         ]
@@ -213,6 +220,7 @@ async def test_work_is_linear_in_stored_data_and_in_every_parameter(is_exhaustiv
     assert not findings, "\n".join(findings)
 
 
+@pytest.mark.exhaustive
 async def test_long_loops_yield() -> None:
     async with open_filled_node(300) as node:
         findings = []

@@ -12,10 +12,16 @@ import trio
 
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.server.http01.reachability import check_http01_reachability
+from tests.support.loopback_address import ADDRESS, reserve_address
 
 NAME = "www.example.test"
-ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
 OWN_RESPONSE = str(ChallengeNotFound("is-this-acme-manager"))
+
+
+@pytest.fixture(autouse=True)
+async def reserved_address() -> AsyncIterator[None]:
+    async with reserve_address():
+        yield
 
 
 @asynccontextmanager

@@ -6,6 +6,8 @@ import json
 from contextlib import suppress
 from typing import Any
 
+import pytest
+
 from acme_manager.common.errors import IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
@@ -16,6 +18,8 @@ from tests.unit.server.web.browser import Browser, Page, administrator, owner
 from tests.unit.server.web.marked_data import OwnerData, find_marker_words, open_planted
 from tests.unit.server.web.routes import Role, address_of, get_routes
 from tests.unit.server.web.security_checks import check_headers, check_markup
+
+pytestmark = pytest.mark.exhaustive
 
 HARM = "<zqtag onclick=alert(1)>\"'><script>alert(2)</script>javascript:alert(3)\x1b[31m\u202e\u2066"
 EVE = OwnerData("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)

@@ -23,7 +23,7 @@ from tests.unit.server.web.marked_data import ALICE, open_planted
 from tests.unit.server.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.server.web.security_checks import check_headers, check_link, check_markup
 
-pytestmark = pytest.mark.usefixtures("reused_alert_count")
+pytestmark = [pytest.mark.usefixtures("reused_alert_count"), pytest.mark.exhaustive]
 
 POLICY = {
     "default-src": "'none'",

@@ -15,6 +15,8 @@ from acme_manager.server.workers.event_loop import EventLoopMonitor, StallWatchd
 from tests.bench import machine
 from tests.bench.event_loop import measure_event_loop_stalls
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def test_blocked_event_loop_is_measured_and_logged(autojump_clock: trio.testing.MockClock) -> None:
     registry = CollectorRegistry()

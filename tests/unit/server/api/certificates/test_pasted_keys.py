@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import quote
 
 import attrs
+import pytest
 import structlog.testing
 
 from acme_manager.domain.access.token import Scope
@@ -20,6 +21,8 @@ from tests.unit.server.api.certificates.node_data import dump_node_data
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.certificates.first_release import first_release
 from tests.unit.server.web.browser import owner
+
+pytestmark = pytest.mark.exhaustive
 
 KEY = key_to_pem(generate_private_key(KeyType.EC256))
 

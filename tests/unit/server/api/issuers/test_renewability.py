@@ -22,6 +22,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.issuer_settings.forms import SECRET_INPUT, fill_in
 
+pytestmark = pytest.mark.exhaustive
+
 ZONES = ["example.com", "example.org", "example.net"]
 DELEGATION = "_acme-challenge.delegated.test CNAME"
 

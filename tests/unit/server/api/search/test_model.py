@@ -15,6 +15,8 @@ from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.search.helpers import call, issue, renew, search
 
+pytestmark = pytest.mark.exhaustive
+
 OWNERS = ("alice", "bob")
 DOMAINS = ("www.shop.example", "*.shop.example", "*.blog.example")
 WILDCARD_BY_NAME = {

@@ -27,6 +27,8 @@ from acme_manager.server.ring.types import BadPacket, MemberStatus
 from tests.data.vectors import STREAMS, Vector
 from tests.fuzz.compress import bomb, compressed, wrapped
 
+pytestmark = pytest.mark.exhaustive
+
 VSN = bytes([1, 5, 2, 0, 0, 0])
 PLAIN = GossipEnvelope()
 SEALED = GossipEnvelope(label=b"prod", keyring=Keyring(bytes(32)))

@@ -18,6 +18,8 @@ from acme_manager.server.ring.storage_guard.identity import StorageIdentity
 from tests.fakes.fences import MemoryFence
 from tests.unit.server.ring.harness import Harness, restart, until, virtually
 
+pytestmark = pytest.mark.exhaustive
+
 SOON = 10.0
 NOTICED = 60.0
 

@@ -25,6 +25,8 @@ from tests.unit.server.services.harness import (
 )
 from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 
+pytestmark = pytest.mark.exhaustive
+
 WWW = CertificateId("alice", name="www")
 MAIL = CertificateId("alice", name="mail")
 

@@ -11,6 +11,7 @@ import pytest
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.times import parse_go_time
+from tests.support.seeds import split_seeds
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock, token_params
 
@@ -92,7 +93,7 @@ def get_outages_by_host(impact):
     }
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
+@pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=3))
 @pytest.mark.parametrize("action", ["delete", "revoke", "revoke_earlier", "token", "narrow", "bulk"])
 async def test_predicted_hosts_and_outages_are_those_that_the_action_causes(action, seed):
     async with open_api(clock=MovableClock()) as api:

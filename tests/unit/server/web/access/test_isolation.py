@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
+import pytest
+
 from acme_manager.domain.access.token import Scope, hash_secret
 from tests.unit.server.web.access.helpers import configure
 from tests.unit.server.web.access.isolation import (
@@ -27,6 +29,8 @@ from tests.unit.server.web.routes import (
     page_routes,
     post_routes,
 )
+
+pytestmark = pytest.mark.exhaustive
 
 PLANTED = """
     domain name san label value serial profile challenge lost issuer number failure explanation reason problem record

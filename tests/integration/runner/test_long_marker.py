@@ -1,4 +1,4 @@
-"""The test runner's work queue, and the rule that every test function runs by default."""
+"""The rule that every test function runs in CI."""
 
 from __future__ import annotations
 
@@ -12,15 +12,6 @@ from tests.support.program import PATH
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 300.0
-NUMBERED_TESTS = """
-import pytest
-
-@pytest.mark.parametrize("number", range(20))
-def test_number(number):
-    with open("executed", "a") as executed:
-        print(number, file=executed)
-    assert number != 7
-"""
 
 
 def start_pytest(folder, *arguments):
@@ -43,21 +34,6 @@ def wait_for_exit(process):
         finally:
             process.kill()
     return process.returncode, output
-
-
-def test_processes_run_each_test_once_and_report_its_failure(tmp_path):
-    (tmp_path / "test_numbers.py").write_text(NUMBERED_TESTS)
-    (tmp_path / "claims").mkdir()
-    processes = [start_pytest(tmp_path, "-p", "tests.work_queue", "--claims=claims") for _ in range(3)]
-    statuses = [wait_for_exit(process)[0] for process in processes]
-    assert sorted(statuses) == [pytest.ExitCode.OK, pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED]
-    assert sorted(map(int, (tmp_path / "executed").read_text().split())) == list(range(20))
-
-
-def test_collection_error_fails_a_process_of_the_queue(tmp_path):
-    (tmp_path / "test_broken.py").write_text("import a_missing_module\n")
-    status, output = wait_for_exit(start_pytest(tmp_path, "-p", "tests.work_queue", "--claims=."))
-    assert status == pytest.ExitCode.INTERRUPTED, output
 
 
 def test_function_without_a_default_case_fails_collection(tmp_path):

@@ -1,0 +1,220 @@
+"""The parallel test runner, on small test suites in a temporary folder."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from tests.runner.groups import SELECTIONS
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.priority import COMPUTING_NICENESS
+
+ROOT = Path(__file__).parents[3]
+TIMEOUT_SECONDS = 300
+PASSING = "def test_passes(): pass"
+ENDLESS = f"""
+    def test_fails():
+        assert False
+
+    @pytest.fixture
+    def server():
+        yield
+        Path("stopped").touch()
+
+    def test_endless(server):
+        Path("started").write_text(str(os.getpid()))
+        for _ in range({TIMEOUT_SECONDS} * 10):
+            time.sleep(0.1)
+
+    def test_never_starts(): pass
+"""
+
+
+@contextmanager
+def start_runner(folder, sources, *arguments):
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n exhaustive\n vault\n starts_first\n")
+    for name, source in sources.items():
+        path = folder / "tests" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"import os, time, pytest\nfrom pathlib import Path\n{dedent(source)}")
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "tests.runner", *arguments],
+        cwd=folder,
+        env={"PATH": str(folder), "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as runner:
+        try:
+            yield runner
+        finally:
+            runner.kill()
+
+
+def run(folder, sources, *arguments):
+    """Return the exit status and the lines of the output."""
+    with start_runner(folder, sources, *arguments) as runner:
+        output, _ = runner.communicate(timeout=TIMEOUT_SECONDS)
+    print(output)  # noqa: T201 pytest shows it after a failure
+    return runner.returncode, output.splitlines()
+
+
+@pytest.mark.parametrize("selection", SELECTIONS.values(), ids=SELECTIONS)
+def test_folders_of_a_selection_exist(selection):
+    folders = [*selection.folders, *(folder for group in selection.groups for folder in group.folders)]
+    assert [folder for folder in folders if not any((ROOT / folder).rglob("test_*.py"))] == []
+
+
+def test_each_test_is_collected_once_runs_once_and_counts_once(tmp_path):
+    source = """
+        def record(event):
+            with open("events", "a") as events:
+                print(event, file=events)
+
+        record("collected")
+
+        @pytest.mark.parametrize("number", range(20))
+        def test_number(number):
+            record(number)
+            print("output of", number)
+            if number < 2:
+                pytest.skip("too small")
+            assert number != 7
+
+        def test_teardown(request):
+            request.addfinalizer(lambda: 1 / 0)
+    """
+    status, lines = run(tmp_path, {"unit/test_a.py": source}, "usual", "--timings", "timings")
+    assert status == 1
+    assert lines[-4:] == [
+        "FAILED tests/unit/test_a.py::test_number[7]",
+        "FAILED tests/unit/test_a.py::test_teardown",
+        "Skipped: too small (2)",
+        "17 passed, 2 failed, 2 skipped",
+    ]
+    assert [line for line in lines if line.startswith("output of")] == ["output of 7"]
+    assert any("/21 tests, failures: 0, running for" in line for line in lines)
+    assert sorted((tmp_path / "events").read_text().split()) == sorted(["collected", *map(str, range(20))])
+    assert (tmp_path / "timings").read_text().split()[2::3] == ["file", "tests/unit/test_a.py"]
+
+
+@pytest.mark.parametrize(("selection", "count"), [("usual", 1), ("all", 3)])
+def test_only_all_runs_exhaustive_tests_and_new_folders(tmp_path, selection, count):
+    sources = {"unit/test_a.py": f"{PASSING}\n@pytest.mark.exhaustive\ndef test_b(): pass", "new/test_c.py": PASSING}
+    status, lines = run(tmp_path, sources, selection)
+    assert (status, lines[-1]) == (0, f"{count} passed, 0 failed, 0 skipped")
+
+
+@pytest.mark.parametrize("crash", ["os._exit(0)", "os.killpg(0, 9)"])
+def test_crash_fails_its_test_and_the_other_tests_still_run(tmp_path, crash):
+    source = f"def test_crash():\n assert os.getsid(0) == os.getpid()\n {crash}\n{PASSING}"
+    status, lines = run(tmp_path, {"browser/test_a.py": source}, "all")
+    assert (status, lines[-2:]) == (1, ["FAILED tests/browser/test_a.py::test_crash", "1 passed, 1 failed, 0 skipped"])
+    assert any(line.startswith("The worker exited with status") for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("sources", "arguments", "failure"),
+    [
+        ({"test_broken.py": "import a_missing_module"}, (), "tests/test_broken.py"),
+        ({"../test_in_no_group.py": PASSING}, (".",), "tests that did not run: 1"),
+        ({"conftest.py": "os.setsid = None"}, (), "tests that did not run: 1"),
+        ({}, ("-k", "nothing"), "pytest: NO_TESTS_COLLECTED"),
+        ({"conftest.py": "Path('steps').write_text('lint')"}, ("--other-failures=steps",), "lint"),
+    ],
+    ids=["collection error", "no group", "no worker starts", "no tests", "other step"],
+)
+def test_problem_outside_the_tests_fails_the_run(tmp_path, sources, arguments, failure):
+    status, lines = run(tmp_path, {"test_a.py": PASSING, **sources}, "all", *arguments)
+    assert status == 1
+    assert f"FAILED {failure}" in lines
+
+
+def test_leaked_process_fails_the_run(tmp_path):
+    conftest = """
+        import tests.conftest
+        from tests.conftest import pytest_sessionfinish
+        tests.conftest._KILLED_PROCESS_EXIT_SECONDS = 0
+    """
+    source = """
+        def test_leaks():
+            read_end, write_end = os.pipe()
+            if os.fork() == 0:
+                os.close(write_end)
+                os.read(read_end, 1)  # until the worker exits
+                os._exit(0)
+    """
+    status, lines = run(tmp_path, {"conftest.py": conftest, "browser/test_a.py": source}, "all")
+    assert (status, lines[-1]) == (1, "1 passed, 1 failed, 0 skipped")
+    assert any("processes were left behind" in line for line in lines)
+
+
+def test_marked_test_starts_first_and_exitfirst_stops_the_run(tmp_path):
+    sources = {"browser/test_a.py": PASSING, "browser/test_b.py": "@pytest.mark.starts_first\ndef test_b(): 1 / 0"}
+    _, lines = run(tmp_path, sources, "all", "-x")
+    assert lines[-3:-1] == ["FAILED tests that did not run: 1", "FAILED tests/browser/test_b.py::test_b"]
+
+
+def test_marked_test_is_repeated_on_vault_if_installed(tmp_path):
+    source = """
+        from tests.support import storage_program
+
+        @pytest.mark.vault
+        def test_storage():
+            assert not storage_program.selected_path
+    """
+    _, lines = run(tmp_path, {"test_a.py": source}, "all")
+    assert lines[-2:] == ["Skipped: HashiCorp Vault is not installed (1)", "1 passed, 0 failed, 1 skipped"]
+    (tmp_path / "vault").touch(mode=0o755)
+    _, lines = run(tmp_path, {}, "all")
+    assert lines[-2:] == ["FAILED tests/test_a.py::test_storage (on Vault)", "1 passed, 1 failed, 0 skipped"]
+
+
+@pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create network namespaces")
+def test_computing_worker_has_its_own_network_and_low_priority(tmp_path):
+    source = f"""
+        CONTROLLER_NETWORK = os.readlink("/proc/self/ns/net")
+
+        def test_worker():
+            assert os.readlink("/proc/self/ns/net") != CONTROLLER_NETWORK
+            assert os.nice(0) >= {COMPUTING_NICENESS}
+    """
+    status, _ = run(tmp_path, {"simulation/test_a.py": source}, "all")
+    assert status == 0
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_failure_is_printed_at_once_and_an_interrupt_tears_down_fixtures(tmp_path, number):
+    os.mkfifo(tmp_path / "started")
+    with start_runner(tmp_path, {"browser/test_a.py": ENDLESS}, "all") as runner:
+        wait_for_endless_test(runner, tmp_path)
+        runner.send_signal(number)
+        output, _ = runner.communicate(timeout=TIMEOUT_SECONDS)
+    assert runner.returncode == 1
+    assert "FAILED tests that did not run: 1\nFAILED tests/browser/test_a.py::test_endless\n" in output
+    assert (tmp_path / "stopped").exists()
+
+
+def test_workers_exit_when_the_runner_is_killed(tmp_path):
+    os.mkfifo(tmp_path / "started")
+    with (
+        start_runner(tmp_path, {"browser/test_a.py": ENDLESS}, "all") as runner,
+        os.fdopen(os.pidfd_open(wait_for_endless_test(runner, tmp_path)), "rb") as worker,
+    ):
+        runner.kill()
+        exited, _, _ = select.select([worker], [], [], TIMEOUT_SECONDS / 2)
+    assert exited
+
+
+def wait_for_endless_test(runner, folder):
+    """Wait until the runner has printed the first test's failure and the second test runs. Return the worker's PID."""
+    assert "===== Failure: tests/browser/test_a.py::test_fails\n" in runner.stdout
+    return int((folder / "started").read_text())

@@ -1,0 +1,84 @@
+"""Counts the outcomes of a run, and prints the progress, the failures and the summary."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import attrs
+
+from tests.runner.worker import Completion, read_cpu_seconds
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import pytest
+
+
+@attrs.define(eq=False)
+class Results:
+    """The outcomes by test ID. A problem outside a test, such as a leaked process, counts as one failure."""
+
+    expected_count: int = 0
+    finished_count: int = 0
+    failed: set[str] = attrs.field(factory=set)
+    _passed: set[str] = attrs.field(factory=set)
+    _skip_reasons: dict[str, str] = attrs.field(factory=dict)
+    _wall_seconds: Counter[str] = attrs.field(factory=Counter)
+    _cpu_seconds: Counter[str] = attrs.field(factory=Counter)
+    _started_at: float = attrs.field(factory=time.monotonic)
+
+    def add_report(self, name: str, report: pytest.TestReport | pytest.CollectReport) -> None:
+        """Record the outcome of one phase of a test, or of collecting a file."""
+        if report.failed:
+            sections = [f"--- {title}\n{text}" for title, text in report.sections]
+            self.add_failure(name, "\n".join([report.longreprtext, *sections]))
+        elif hasattr(report, "wasxfail"):
+            self.add_skip(name, "expected failure")
+        elif report.skipped:
+            _path, _line, reason = report.longrepr
+            self.add_skip(name, reason.removeprefix("Skipped: "))
+        elif report.when == "call":
+            self._passed.add(name)
+
+    def add_failure(self, name: str, details: str) -> None:
+        """Record a failure, and print it at once."""
+        self.failed.add(name)
+        self._passed.discard(name)
+        self._skip_reasons.pop(name, None)
+        print(f"\n===== Failure: {name}\n{details}\n", flush=True)
+
+    def add_skip(self, name: str, reason: str) -> None:
+        """Record a skipped test."""
+        self._skip_reasons[name] = " ".join(reason.split())
+
+    def add_completion(self, name: str, completion: Completion) -> None:
+        """Count a test as finished, and add its time to its file."""
+        self.finished_count += 1
+        file = name.partition("::")[0]
+        self._wall_seconds[file] += completion.wall_seconds
+        self._cpu_seconds[file] += completion.cpu_seconds
+
+    def print_progress(self, details: str) -> None:
+        """Print one line with the elapsed time and the number of finished tests."""
+        minutes, seconds = divmod(int(time.monotonic() - self._started_at), 60)
+        counts = f"{self.finished_count}/{self.expected_count} tests, failures: {len(self.failed)}"
+        print(f"[{minutes:2}:{seconds:02}] {counts}, {details}", flush=True)
+
+    def print_summary(self) -> None:
+        """Print the failed tests, the reasons for skips, and last the total."""
+        self.print_progress(f"{read_cpu_seconds():.0f} CPU seconds")
+        for name in sorted(self.failed):
+            print(f"FAILED {name}")
+        reasons = Counter(self._skip_reasons.values()).most_common()
+        if reasons:
+            print("Skipped: " + "; ".join(f"{reason} ({count})" for reason, count in reasons))
+        print(f"{len(self._passed)} passed, {len(self.failed)} failed, {len(self._skip_reasons)} skipped", flush=True)
+
+    def write_timings(self, path: Path) -> None:
+        """Write a tab-separated table of the test files, with the most CPU time first."""
+        with path.open("w") as table:
+            table.write("wall_seconds\tcpu_seconds\tfile\n")
+            for file, cpu_seconds in self._cpu_seconds.most_common():
+                table.write(f"{self._wall_seconds[file]:.2f}\t{cpu_seconds:.2f}\t{file}\n")

@@ -1,0 +1,106 @@
+"""The code that runs in a worker: a fork of the pytest process that has collected the tests.
+
+A worker exits like any pytest process, so it tears down its fixtures and checks for leaked processes.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from typing import IO, TYPE_CHECKING, Any
+
+import attrs
+
+from tests.support.network_location import call_libc
+from tests.support.priority import COMPUTING_NICENESS, set_session_niceness
+from tests.support.private_network import enter_private_network
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+    import pytest
+
+    from tests.runner.groups import Group
+
+_SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl(2)
+
+
+@attrs.frozen
+class WorkRequest:
+    """Asks the controller for a test. The response is an index into the session's items, or None."""
+
+
+@attrs.frozen
+class PhaseReport:
+    """The serialized pytest report of a test's setup, call or teardown."""
+
+    data: dict[str, Any]
+
+
+@attrs.frozen
+class Completion:
+    """Says that the current test has finished. The CPU time includes the child processes that have exited."""
+
+    wall_seconds: float
+    cpu_seconds: float
+
+
+def isolate_worker(config: pytest.Config, group: Group, log: IO[bytes]) -> None:
+    """Give this process its own session, network and output, and make it exit with the controller."""
+    # In a common session, all workers together would get as much CPU time as one test server.
+    os.setsid()
+    call_libc("prctl", _SET_DEATH_SIGNAL, signal.SIGTERM)
+    enter_private_network()
+    if group.has_low_priority:
+        set_session_niceness(os.getpid(), COMPUTING_NICENESS)
+    capture = config.pluginmanager.getplugin("capturemanager")
+    capture.stop_global_capturing()  # all workers have inherited the same capture files
+    if config.getoption("capture") != "no":
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+    capture.start_global_capturing()
+    capture.suspend_global_capture()
+
+
+@attrs.define(eq=False)
+class Worker:
+    """A pytest plugin that runs the tests which the controller assigns, and sends the reports back."""
+
+    _session: pytest.Session
+    _connection: Connection
+
+    def run_tests(self) -> None:
+        """Run tests until the controller has none left."""
+        session = self._session
+        session.config.pluginmanager.register(self)
+        item = self._request_test()
+        while item is not None and not session.shouldfail:
+            next_item = self._request_test()  # pytest keeps the fixtures that the next test shares
+            started_at = time.monotonic()
+            cpu_seconds_before = read_cpu_seconds()
+            session.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
+            self._connection.send(Completion(time.monotonic() - started_at, read_cpu_seconds() - cpu_seconds_before))
+            if session.shouldstop:
+                raise session.Interrupted(session.shouldstop)
+            item = next_item
+        session.testsfailed = 0  # the controller counts failed tests; the exit status reports all other problems
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Send a report to the controller, without the output of a test that has not failed."""
+        config = self._session.config
+        data = config.hook.pytest_report_to_serializable(config=config, report=report)
+        if not report.failed:
+            data["sections"] = []
+        self._connection.send(PhaseReport(data))
+
+    def _request_test(self) -> pytest.Item | None:
+        self._connection.send(WorkRequest())
+        index = self._connection.recv()
+        return None if index is None else self._session.items[index]
+
+
+def read_cpu_seconds() -> float:
+    """Return the CPU time of this process and of the child processes that it has waited for."""
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
