@@ -241,6 +241,9 @@ def _own_ports() -> deque[int]:
     raise ProgramFailed("too many runs of the tests at once: none of their ports are left")
 
 
+os.register_at_fork(after_in_child=_own_ports.cache_clear)  # each worker of the test runner needs a range of its own
+
+
 def free_port(address: str = "") -> int:
     """Return a port that is free for TCP and UDP, by default on the address of the current place."""
     return free_ports(1, address)[0]

@@ -109,9 +109,10 @@ async def test_server_that_never_responds_is_unhealthy(monkeypatch, capsys):
 
 @pytest.mark.parametrize(
     ("address", "expected_message"),
-    [(f"127.0.0.1:{free_port()}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must include the port")],
+    [("127.0.0.1:{free_port}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must include the port")],
 )
 def test_failure_is_reported_without_importing_the_server(address: str, expected_message: str) -> None:
+    address = address.format(free_port=free_port())
     run = (
         "import sys; from acme_manager.server.cli import start; code = start.server();"
         "sys.exit(code if not {'trio', 'httpx', 'yaml', 'structlog'} & set(sys.modules) else 9)"
