@@ -114,7 +114,7 @@ async def test_server_that_never_responds_is_unhealthy(monkeypatch, capsys):
 def test_failure_is_reported_without_importing_the_server(address: str, expected_message: str) -> None:
     address = address.format(free_port=free_port())
     run = (
-        "import sys; from acme_manager.server.cli import start; code = start.server();"
+        "import sys; from acme_manager.common.cli import start; code = start.server();"
         "sys.exit(code if not {'trio', 'httpx', 'yaml', 'structlog'} & set(sys.modules) else 9)"
     )
     done = subprocess.run(
