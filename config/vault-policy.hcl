@@ -1,6 +1,6 @@
-# The permissions that ACME Manager needs in Vault or OpenBao, and no others: attach this policy to its AppRole.
+# The least-privilege policy for ACME Manager in Vault or OpenBao. Attach this policy to the server's AppRole.
 #
-# It matches this configuration:
+# The paths match this configuration:
 #     storage.vault.secret_engine:      secret          (a KV version 2 engine)
 #     storage.vault.certificate_prefix: certificates
 #     storage.vault.token_prefix:       tokens
@@ -16,7 +16,7 @@ path "secret/data/tokens/*" {
   capabilities = ["create", "read", "update", "delete"]
 }
 
-# Take back the deletion of a certificate.
+# Restore a soft-deleted certificate.
 path "secret/undelete/certificates/*" {
   capabilities = ["update"]
 }
@@ -29,7 +29,7 @@ path "secret/metadata/tokens" {
   capabilities = ["list"]
 }
 
-# List subfolders, read the history of a secret, remove a secret with its history.
+# List subfolders, read a secret's version history, and permanently delete a secret with all versions.
 path "secret/metadata/certificates/*" {
   capabilities = ["list", "read", "delete"]
 }
@@ -37,7 +37,7 @@ path "secret/metadata/tokens/*" {
   capabilities = ["list", "read", "delete"]
 }
 
-# Destroy the values of old versions, and notice when a cluster of Vault can only be read.
+# Destroy old secret versions, and detect a read-only Vault cluster.
 path "secret/destroy/certificates/*" {
   capabilities = ["update"]
 }
@@ -45,12 +45,12 @@ path "secret/destroy/tokens/*" {
   capabilities = ["update"]
 }
 
-# Read secrets of DNS providers, if dns_credentials in the configuration refers to such paths (docs/certificates/dns-01.md).
+# Read DNS provider credentials, if dns_credentials in the configuration refers to such paths (docs/certificates/dns-01.md).
 # path "secret/data/dns/*" {
 #   capabilities = ["read"]
 # }
 
-# Ask when the server's own secret ID runs out, to warn in time. The path has the name of the role.
+# Look up when the server's secret ID expires, to alert before the expiry. Replace acme-manager with your role's name.
 path "auth/approle/role/acme-manager/secret-id/lookup" {
   capabilities = ["update"]
 }
