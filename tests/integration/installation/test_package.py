@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import zipfile
 from collections.abc import Collection
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
@@ -18,6 +19,7 @@ from scripts.packages.builder import DEBIAN, SERVER, PackageBuilder
 from scripts.support import website
 from tests.integration.dns.shipped import write_program
 from tests.integration.site import names, nothing_left, open_site
+from tests.support.public_paths import CONFIG_FILES, FILES_BY_PACKAGE
 
 pytestmark = pytest.mark.starts_first
 
@@ -83,8 +85,23 @@ def install(folder: Path) -> Path:
     return home / "bin"
 
 
+def assert_public_paths_are_installed(folder: Path) -> None:
+    """Check the wheel and the unpacked package that `install` left in the folder."""
+    (wheel,) = folder.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        share = zipfile.Path(archive, f"acme_manager-{__version__}.data/data/share/")
+        for name in CONFIG_FILES:
+            assert (share / "acme-manager" / name).read_bytes() == (ROOT / "config" / name).read_bytes(), name
+        assert (share / "man/man1/acme-manager.1").exists()
+    package_share = folder / "root/usr/share"
+    for name in FILES_BY_PACKAGE[SERVER.package]:
+        assert (package_share / SERVER.package / name).read_bytes() == (ROOT / "config" / name).read_bytes(), name
+    assert (package_share / "man/man1/acme-manager.1.gz").exists()
+
+
 async def test_packaged_server_starts_its_plugins_and_issues_a_wildcard(tmp_path: Path) -> None:
     installed = await trio.to_thread.run_sync(install, tmp_path)
+    assert_public_paths_are_installed(tmp_path)
     (metadata,) = {path.read_text() for path in installed.parent.rglob("acme_manager-*.dist-info/METADATA")}
     assert "# ACME Manager" in metadata
     assert "](docs/" not in metadata
