@@ -46,7 +46,7 @@ missing_packages() { # [program...]
         if [[ $# = 0 || " $* " = *" $program "* ]] && ! command -v "$program" >/dev/null; then
             tr ' ' '\n' <<<"$packages"
         fi
-    done <"$root/tests/parts/programs.txt"
+    done <"$root/tests/support/programs.txt"
 }
 
 # Provide missing programs without installing them, by unpacking their packages into .venv.
