@@ -23,7 +23,7 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
-from acme_manager.server.services.catalogue.host_crl_samples import HostCrlSamples
+from acme_manager.server.services.hosts.status.crl_samples import HostCrlSamples
 from acme_manager.server.services.hosts.status.crls import list_most_urgent_crls
 from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.outages import HostOutagePredictor

@@ -22,6 +22,7 @@ from typing import Literal
 import msgspec
 import trio
 
+from acme_manager.common.observability.sample_blocks import SampleBlocks
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.concurrency import CooperativeIterator
@@ -49,10 +50,9 @@ from acme_manager.server.services.activity.counters import (
     CertificateEventCounts,
     Labels,
 )
-from acme_manager.server.services.catalogue.host_crl_samples import HostCrlSamples
-from acme_manager.server.services.catalogue.sample_blocks import SampleBlocks
 from acme_manager.server.services.hosts.reports.deployment_totals import HostDeploymentCounts
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.status.crl_samples import HostCrlSamples
 from acme_manager.server.services.hosts.status.crls import HostCrl
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState

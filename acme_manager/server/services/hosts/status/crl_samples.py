@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from acme_manager.common.observability.sample_blocks import SampleBlocks
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import PeriodicYielder
-from acme_manager.server.services.catalogue.sample_blocks import SampleBlocks
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.crls import (
     HostCrl,
