@@ -33,7 +33,7 @@ from tests.support.program import EVERYWHERE, free_ports
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 _POLL_INTERVAL_SECONDS = 0.4
-_TRAFFIC_PAUSE_SECONDS = 0.2
+_TRAFFIC_PAUSE_SECONDS = 0.5
 GAP = 20.0  # seconds between two writes that only a broken cluster reaches; 7 are normal
 _SECRETS_BY_NAME = {"secret": b"a secret of thirty-two bytes ...", "other": b"another secret of 32 bytes ....."}
 

@@ -2,7 +2,7 @@
 
 Such a program differs from one that was started by its command only in what /proc shows as its command line and
 environment. All of them have the same hash seed, agents don't search the machine's /etc, and a server's embedded
-OpenBao gets the Go settings of the other test servers.
+OpenBao gets the Go settings of the other test servers. A scheduled snapshot that is due starts within seconds.
 `python -m tests.support.fork_server` is that process.
 """
 
@@ -240,9 +240,11 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     from acme_manager.common.config.load import load_config  # noqa: PLC0415
     from acme_manager.domain.certificates.names import load_public_suffixes  # noqa: PLC0415
     from acme_manager.server.cli import main as server  # noqa: PLC0415
+    from acme_manager.server.embedded_storage import snapshots  # noqa: PLC0415
     from acme_manager.server.web.rendering import templates  # noqa: PLC0415
 
     service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+    snapshots._SCHEDULE_CHECK_INTERVAL_SECONDS = 5
     if template_cache:
         templates._environment.bytecode_cache = FileSystemBytecodeCache(template_cache)
     _tune_embedded_openbao()

@@ -72,6 +72,7 @@ async def test_a_clock_that_is_set_back_keeps_no_node_out(tmp_path: Path) -> Non
                 while await cluster.servers(node) == {}:
                     with suppress(ProcessLookupError, FileNotFoundError):  # the next turn finds the new process
                         cluster.set_clock(node, -864_000)
+                    await trio.sleep(0.05)
             await cluster.until_whole()
         await until_written(cluster.nodes[0])
 
