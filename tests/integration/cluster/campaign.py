@@ -23,6 +23,7 @@ import trio
 
 from acme_manager.common.util.concurrency import run_in_background
 from tests.consistency import audit
+from tests.consistency import history as consistency
 from tests.consistency.history import Operation
 from tests.consistency.records import TeamClient
 from tests.consistency.workload import Workload
@@ -48,6 +49,7 @@ from tests.support.source_tree import extract_commit
 
 LEAST = 30  # minimum number of successful writes for a meaningful result
 MIN_ORDERS = 6  # likewise
+MIN_READS = 100
 _WRITES_TIMEOUT_SECONDS = 300.0  # after the last fault, until that many writes have succeeded
 _FORMED = 60.0  # seconds until all nodes are voters again
 _EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
@@ -63,10 +65,12 @@ class Load:
     certificate_writers: int  # Pebble handles up to four concurrent orders without a deadlock
     record_writers: int  # of tokens, teams and approval requests
     read_interval_seconds: float  # for each node
+    pause_factor: float = 1.0  # for the pauses of all other clients
 
 
 FULL_LOAD = Load(certificate_writers=4, record_writers=3, read_interval_seconds=0.25)
 LIGHT_LOAD = Load(certificate_writers=2, record_writers=2, read_interval_seconds=0.5)
+SPARSE_LOAD = Load(certificate_writers=2, record_writers=2, read_interval_seconds=1.0, pause_factor=2.5)
 
 
 @attrs.frozen(kw_only=True)
@@ -110,11 +114,11 @@ async def run(
     async with (
         open_hosts(folder, ["n1", "n2", "n3"]) as network,
         open_cluster(folder, network=network, flags=(_RECONCILE, SHORT_LEASE), **options) as cluster,
-        _open_workload(cluster, random.Random(rng.random()), load.record_writers) as workload,
+        _open_workload(cluster, random.Random(rng.random()), load) as workload,
     ):
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         writers = [
-            Writer(f"w{number}", cluster.nodes, random.Random(rng.random()))
+            Writer(f"w{number}", cluster.nodes, random.Random(rng.random()), load.pause_factor)
             for number in range(load.certificate_writers)
         ]
         readers = [Reader(node, pause=load.read_interval_seconds) for node in cluster.nodes]
@@ -123,7 +127,7 @@ async def run(
                 await Nemesis(cluster, network, readers, workload, log_progress).run(steps)
                 await trio.sleep(3)
                 with trio.move_on_after(_WRITES_TIMEOUT_SECONDS):  # a busy machine has had less done meanwhile
-                    while not _has_enough_writes(writers, book):  # noqa: ASYNC110 the writers set no event
+                    while not _has_enough_requests(writers, readers, workload, book):  # noqa: ASYNC110 no event
                         await trio.sleep(0.2)
             log_progress("calm")
             violations: Sequence[str] = [f"after {_FORMED:g} s of calm not all vote, or there are orders in flight"]
@@ -151,16 +155,31 @@ async def run(
         )
 
 
-def _has_enough_writes(writers: Sequence[Writer], book: OrderBook) -> bool:
+def _has_enough_requests(
+    writers: Sequence[Writer], readers: Sequence[Reader], workload: Workload, book: OrderBook
+) -> bool:
     successes = sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes)
-    return successes >= LEAST and len(book.orders) >= MIN_ORDERS
+    changes = sum(
+        operation.action in consistency.CHANGES and operation.outcome is consistency.Outcome.ACKNOWLEDGED
+        for operation in workload.history.operations
+    )
+    reads = sum(reader.answered for reader in readers)
+    return min(successes, changes) >= LEAST and len(book.orders) >= MIN_ORDERS and reads >= MIN_READS
 
 
 @asynccontextmanager
-async def _open_workload(cluster: Cluster, rng: random.Random, writers: int) -> AsyncIterator[Workload]:
+async def _open_workload(cluster: Cluster, rng: random.Random, load: Load) -> AsyncIterator[Workload]:
     async with AsyncExitStack() as stack:
         clients = {node.name: await stack.enter_async_context(node.anonymous()) for node in cluster.nodes}
-        workload = Workload(clients, rng, api_key=API_KEY, issuer="pebble", zone=ZONE, writers=writers)
+        workload = Workload(
+            clients,
+            rng,
+            api_key=API_KEY,
+            issuer="pebble",
+            zone=ZONE,
+            writers=load.record_writers,
+            pause=load.pause_factor,
+        )
         await workload.set_up()
         yield workload
 

@@ -55,7 +55,8 @@ class _Certificate:
 class Writer:
     """Makes, changes and deletes certificates and tokens of its own, through nodes at random."""
 
-    def __init__(self, name: str, nodes: Sequence[Node], rng: random.Random) -> None:
+    def __init__(self, name: str, nodes: Sequence[Node], rng: random.Random, pause_factor: float) -> None:
+        self._pause_factor = pause_factor
         self.writes: list[Write] = []
         self.acknowledged: dict[str, str] = {}  # by request ID
         self._name, self._nodes, self._rng = name, nodes, rng
@@ -71,7 +72,7 @@ class Writer:
                 [2 if len(self._certificates) < _KEYS else 0, 2, 4, 1, 2, 1],
             )[0]
             await action()
-            await trio.sleep(self._rng.uniform(*_PAUSE))
+            await trio.sleep(self._pause_factor * self._rng.uniform(*_PAUSE))
 
     async def _make(self) -> None:
         self._made += 1

@@ -9,22 +9,32 @@ from pathlib import Path
 import pytest
 
 from tests.consistency import history as consistency
-from tests.integration.cluster.campaign import FULL_LOAD, LEAST, LIGHT_LOAD, MIN_ORDERS, Load, run
+from tests.integration.cluster.campaign import (
+    FULL_LOAD,
+    LEAST,
+    LIGHT_LOAD,
+    MIN_ORDERS,
+    MIN_READS,
+    SPARSE_LOAD,
+    Load,
+    run,
+)
 from tests.integration.cluster.history import Outcome
 from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TARGETED_CRASHES, TARGETED_STALLS
 
 
 @pytest.mark.usefixtures("hosts_can_be_made")
 @pytest.mark.parametrize(
-    "load", [pytest.param(LIGHT_LOAD, id="light"), pytest.param(FULL_LOAD, id="full", marks=pytest.mark.long)]
-)
-@pytest.mark.parametrize(
-    ("faults", "seconds", "seed"),
+    ("faults", "seconds", "seed", "load"),
     [
-        pytest.param(TARGETED_CRASHES, 0, 1, id="targeted-crashes"),
-        pytest.param(TARGETED_STALLS, 0, 1, id="targeted-stalls"),
-        pytest.param(RANDOMLY_TIMED_FAULTS, 0, 3527, id="randomly-timed"),
-        pytest.param(FAULTS, 300, 9, id="mixed", marks=pytest.mark.long),
+        pytest.param(TARGETED_CRASHES, 0, 1, LIGHT_LOAD, id="targeted-crashes-light"),
+        pytest.param(TARGETED_STALLS, 0, 1, SPARSE_LOAD, id="targeted-stalls-sparse"),
+        pytest.param(RANDOMLY_TIMED_FAULTS, 0, 3527, SPARSE_LOAD, id="randomly-timed-sparse"),
+        pytest.param(TARGETED_CRASHES, 0, 1, FULL_LOAD, id="targeted-crashes-full", marks=pytest.mark.long),
+        pytest.param(TARGETED_STALLS, 0, 1, FULL_LOAD, id="targeted-stalls-full", marks=pytest.mark.long),
+        pytest.param(RANDOMLY_TIMED_FAULTS, 0, 3527, FULL_LOAD, id="randomly-timed-full", marks=pytest.mark.long),
+        pytest.param(FAULTS, 300, 9, LIGHT_LOAD, id="mixed-light", marks=pytest.mark.long),
+        pytest.param(FAULTS, 300, 9, FULL_LOAD, id="mixed-full", marks=pytest.mark.long),
     ],
 )
 async def test_faults_break_no_guarantee_and_duplicate_no_order(
@@ -36,7 +46,7 @@ async def test_faults_break_no_guarantee_and_duplicate_no_order(
     outcomes = Counter(write.outcome for write in report.writes)
     assert outcomes[Outcome.DONE] >= LEAST
     assert report.orders >= MIN_ORDERS
-    assert report.reads > 100
+    assert report.reads >= MIN_READS
     # A cluster that answers everything with 503 would violate no guarantee.
     successes = Counter(
         operation.action for operation in report.operations if operation.outcome is consistency.Outcome.ACKNOWLEDGED
