@@ -34,6 +34,7 @@ from tests.support.server_pool import pooled_servers
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _KILLED_PROCESS_EXIT_SECONDS = 10.0  # a killed process exits only when it gets the CPU
 _CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log line
+_MAX_YOUNG_OBJECTS_BETWEEN_TESTS = 2000
 _DESELECTED_LONG_CASES = pytest.StashKey[int]()
 
 # By default, pytest explains failed assertions only in test modules, and not in their helper modules.
@@ -92,8 +93,8 @@ structlog.configure(
 )
 
 # Tests create and drop whole applications. With Python's default threshold of 700 objects, garbage collection takes a
-# seventh of the CPU time or more.
-gc.set_threshold(20_000, 10, 10)
+# seventh of the CPU time or more. With this threshold, most collections are those between tests.
+gc.set_threshold(200_000, 10, 10)
 
 # Both signals end the run with a report, which shows where it hangs. A shell's background job ignores SIGINT, and child
 # processes would inherit that; a handler is not inherited.
@@ -236,6 +237,13 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from going through all tests and libraries again and again."""
     gc.freeze()
+
+
+def pytest_runtest_logfinish() -> None:
+    """Collect garbage between tests, when a single pass frees a test's objects and they are still in the CPU caches."""
+    young_objects, *_ = gc.get_count()
+    if young_objects > _MAX_YOUNG_OBJECTS_BETWEEN_TESTS:
+        gc.collect(1)
 
 
 @pytest.fixture(scope="session", autouse=True)
