@@ -80,6 +80,7 @@ async def test_put_and_remove_are_idempotent(zone: Zone) -> None:
         assert await zone.values(NAME) == set()
 
 
+@pytest.mark.exhaustive
 async def test_other_values_of_the_name_stay(zone: Zone) -> None:
     await zone.provider.put_txt(NAME, "theirs")
     await zone.provider.put_txt(NAME, "ours")
@@ -88,6 +89,7 @@ async def test_other_values_of_the_name_stay(zone: Zone) -> None:
     assert await zone.values(NAME) == {"theirs"}
 
 
+@pytest.mark.exhaustive
 async def test_concurrent_changes_all_succeed(zone: Zone) -> None:
     rate_limiter = DnsProviderRateLimiter()  # a provider may reject some changes temporarily
 

@@ -43,6 +43,8 @@ from tests.support.servers.dns_mocks.proxy import serve_mock
 from tests.support.servers.dns_mocks.registry import MOCKS
 from tests.support.servers.dns_server import txt_values
 
+pytestmark = pytest.mark.exhaustive
+
 ZONE = "example.test"
 LABEL = "_acme-challenge"
 TTL_SECONDS = {

@@ -77,6 +77,7 @@ async def ask(at: str, *requests: str) -> str:
     return received.decode("latin-1")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
 async def test_challenge_proxy_exposes_no_other_path(proxy: str, tmp_path: Path) -> None:
     at, host = f"{LOOPBACK}:{free_port()}", "Host: 127.0.0.1\r\n"
@@ -125,6 +126,7 @@ async def test_tls_terminating_proxy_causes_no_redirect_loop(proxy: str, tmp_pat
             assert (answer.status_code, answer.json()["type"]) == (400, "/problems/needs-tls")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
 async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp_path: Path) -> None:
     async with (
@@ -146,6 +148,7 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
         assert (await browser.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).status_code == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", list(COMPRESSING))
 async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Path) -> None:
     at = f"{LOOPBACK}:{free_port()}"

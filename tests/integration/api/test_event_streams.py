@@ -34,6 +34,7 @@ async def wait_until(condition):
             await trio.sleep(0.01)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("proxy", "changes"), [("nginx", {}), ("haproxy", {}), ("apache", {}), ("caddyfile", {}), ("nginx", BUFFERING)]
 )

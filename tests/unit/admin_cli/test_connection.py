@@ -112,6 +112,7 @@ def test_config_folder_follows_the_platform(monkeypatch, platform, variable):
     assert locate_config_folder() == Path("/settings/acme-manager")
 
 
+@pytest.mark.exhaustive
 async def test_login_verifies_the_server_and_keeps_credentials_to_their_context(tmp_path):
     home = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path / "home")}
     saved = tmp_path / "home/contexts.json"
@@ -301,6 +302,7 @@ async def run_on_terminal(arguments: list[str], environ: dict[str, str], answers
         process.kill()
 
 
+@pytest.mark.exhaustive
 async def test_on_a_terminal_login_asks_and_orders_show_progress(tmp_path):
     home = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path)}
     async with open_tls_server(tmp_path) as (server, _, pin):

@@ -55,6 +55,7 @@ async def test_aliases_output_format_and_identity():
         assert re.search("short .* named.shop.example", await cli.text("cert ls --expires-within 10y"))
 
 
+@pytest.mark.exhaustive
 def test_output_format_means_the_same_in_every_command():
     for title, command in list_commands():
         required = []
@@ -81,6 +82,7 @@ async def test_secret_goes_to_a_file_named_json_only_by_its_path(tmp_path):
         assert (tmp_path / "json").read_text()
 
 
+@pytest.mark.exhaustive
 async def test_single_labels_change_without_touching_the_others():
     async with open_cli() as cli:
         update = f"certificate update {DOMAIN}"

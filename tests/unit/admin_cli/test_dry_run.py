@@ -96,6 +96,7 @@ def test_every_destructive_command_has_a_tested_dry_run():
             assert name in DRY_RUNS or name in TESTED_ELSEWHERE, name
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", DRY_RUNS)
 async def test_dry_run_names_the_objects_and_changes_nothing_even_with_yes(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -138,6 +139,7 @@ async def test_dry_run_fails_for_an_object_that_does_not_exist(tmp_path):
                 assert "missing" in await Cli(scene, server.url).text(f"{line} --dry-run", expect=1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "line",
     [

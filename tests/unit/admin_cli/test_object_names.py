@@ -6,6 +6,7 @@ import re
 import shlex
 
 import click
+import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.admin_cli.client import ApiClient
@@ -28,6 +29,7 @@ REQUIRED_OPTIONS = {
 }
 
 
+@pytest.mark.exhaustive
 async def test_every_command_takes_a_name_with_or_without_its_owner(monkeypatch):
     """The first change that a command sends is recorded instead, and must not depend on the form of the name."""
     send = ApiClient.request
@@ -103,6 +105,7 @@ async def test_unclear_owner_changes_nothing():
         assert cli.scene.snapshot() == before
 
 
+@pytest.mark.exhaustive
 async def test_sole_owner_is_never_needed_or_mentioned(tmp_path):
     with capture_logs():
         async with open_server() as server:

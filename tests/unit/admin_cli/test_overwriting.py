@@ -113,6 +113,7 @@ async def test_only_the_secret_of_another_token_is_backed_up():
         assert [path.stat().st_mode & 0o777 for path in Path().rglob(".backup-*")] == [0o600]
 
 
+@pytest.mark.exhaustive
 async def test_download_backs_up_only_the_key_of_another_certificate():
     async with open_site() as site:
         token = (await site.apply(FILE))["web/ci"]["token"]

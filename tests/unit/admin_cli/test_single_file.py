@@ -8,6 +8,7 @@ import json
 import sys
 import zipfile
 
+import pytest
 import trio
 
 from acme_manager.admin_cli.single_file import build_from_installation
@@ -31,6 +32,7 @@ async def run_bare_python(*arguments, **options):
         return (await trio.run_process(command, capture_stdout=True, **options)).stdout
 
 
+@pytest.mark.exhaustive
 async def test_downloaded_file_applies_yaml_and_draws_on_a_terminal(tmp_path):
     program = tmp_path / "acme-manager"
     async with open_site() as site:

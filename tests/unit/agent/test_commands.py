@@ -69,6 +69,7 @@ async def test_command_runs_on_a_full_disk_and_its_failure_is_explained(monkeypa
     assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
 
 
+@pytest.mark.exhaustive
 @MOUNTS
 def test_failure_explains_the_restrictions_on_root() -> None:
     there = "from tests.unit.agent.test_commands import run; import trio; print(trio.run(run, 'false'))"

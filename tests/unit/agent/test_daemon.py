@@ -232,6 +232,7 @@ async def test_invalid_config_changes_only_a_metric(host: Host) -> None:
     assert (host.certificates / "ca/www.example.com.crt").exists()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("text", ["common: 1", "certificate: [{", "", None])
 async def test_a_service_goes_on_with_the_last_configuration_but_deletes_nothing(host: Host, text: str | None) -> None:
     other = {**WWW, "domain": "other.example.org"}

@@ -263,6 +263,7 @@ async def test_entry_can_have_the_id_with_the_owner(host: Host, reference: str, 
     assert await run_actions(host) == ["keep"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("others", [[], [OWN]])
 @pytest.mark.parametrize("files_deleted_first", [False, True])
 async def test_reported_command_retires_a_deleted_certificate(

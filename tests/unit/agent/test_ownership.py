@@ -160,6 +160,7 @@ async def test_conflict_with_another_host_reports_the_names_that_both_need(host:
     assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("changed", [{"key_type": "ec384"}, {"labels": "host=web1"}, {"san": "api.example.com"}])
 async def test_hosts_with_conflicting_configs_do_not_keep_replacing_a_certificate(
     host: Host, changed: dict[str, str]

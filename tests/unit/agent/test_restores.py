@@ -32,6 +32,7 @@ async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
     return read_installed_pair(host)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", [{}, {"labels": "team=web"}])
 @pytest.mark.parametrize("new_key", [False, True])
 async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_same_key(

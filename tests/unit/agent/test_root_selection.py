@@ -86,6 +86,7 @@ async def test_the_oldest_root_goes_when_an_administrator_deletes_it_from_the_en
     assert ((await host.run()).exit_code, read_trusted(host)) == (OK, {new.certificate})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 async def test_a_host_trusts_every_root_that_it_has_seen_until_the_root_is_retired(host, seed):
     rng = random.Random(seed)

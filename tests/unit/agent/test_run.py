@@ -139,6 +139,7 @@ async def test_slow_ca_is_not_a_failure(host: Host) -> None:
     read_installed_pair(host)
 
 
+@pytest.mark.exhaustive
 async def test_failing_order_is_retried_hourly_and_immediately_when_forced(host: Host) -> None:
     host.configure(WWW, STAYS, cmd_enabled=True, pre_cmd_run=f"sh -c 'echo >> {host.folder}/told'", cmd_shell=True)
     runner, host.server.failing = host.runner(), True
@@ -220,6 +221,7 @@ async def test_delayed_deletion_is_cancelled_when_the_certificate_is_configured_
     assert list(host.server.stored) == ["ca/stays.example.com"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("days", [365, -365])
 async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_nothing(host: Host, days: int) -> None:
     host.configure(WWW, STAYS)
@@ -491,6 +493,7 @@ async def test_file_extension_may_equal_that_of_a_format(host: Host) -> None:
         assert host.text(f"{NAME}.fullchain.pem") == host.server.stored[NAME].cert
 
 
+@pytest.mark.exhaustive
 async def test_keystores_are_rebuilt_when_their_settings_change(host: Host) -> None:
     formats = {"formats": ["pkcs12", "jks"]}
     host.configure({**WWW, **formats})

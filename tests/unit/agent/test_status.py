@@ -69,6 +69,7 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
     reload.assert_not_called()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "failed_step", "advice"),
     [

@@ -236,6 +236,7 @@ async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
     assert host.text(CRL) == longer
 
 
+@pytest.mark.exhaustive
 async def test_crl_with_100000_entries_is_compared(host, ca, monkeypatch):
     serials = range(2**150, 2**150 + 100_000)
     installed = publish(host, ca, serials)

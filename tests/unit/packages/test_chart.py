@@ -141,6 +141,7 @@ def test_plain_manifest_is_up_to_date() -> None:
     assert kubernetes_manifest.MANIFEST.read_text() == kubernetes_manifest.render_manifest(), "run scripts/manifest"
 
 
+@pytest.mark.exhaustive
 def test_objects_match_the_kubernetes_schemas() -> None:
     sources = [render(values) for values in VALUES.values()]
     sources += [parse_objects(path.read_text()) for path in (ROOT / "config/kubernetes").iterdir()]
@@ -196,6 +197,7 @@ def test_pods_have_time_to_start_and_to_stop() -> None:
     assert probe["periodSeconds"] * probe["failureThreshold"] > 10 * supervisor._STARTUP_TIMEOUT_SECONDS
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("values", "ports"),
     [
@@ -221,6 +223,7 @@ def test_notes_show_how_to_test_the_backup_and_name_ignored_labels() -> None:
     assert re.findall("can't replace the label (.*),", result.stdout) == ["app.kubernetes.io/name"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("address", "warns"), [("pki-acme-manager.tools.svc", True), ("pki-acme-manager:8443", False), ("acme.test", False)]
 )
@@ -297,6 +300,7 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
     assert endpoint["tlsConfig"]["serverName"] in parse_server_flags(get_pod(objects)).self_signed_names.split(",")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("values", "error"),
     [
@@ -382,6 +386,7 @@ def test_trial_pod_has_the_template_of_the_nodes_but_not_their_data_or_traffic()
     assert set(re.findall("secrets/([-a-z]+)", config)) == {"tls-secret"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("values", "is_checked"),
     [

@@ -59,6 +59,7 @@ def check(values, installed, secrets=(SECRET,)):
     return "\n".join(rules.find_errors(render_plan(values), installed, secrets))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("values", "error"),
     [

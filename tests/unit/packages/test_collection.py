@@ -24,6 +24,8 @@ from scripts.support.markdown_pages import ROOT, blocks
 from tests.support.program import find_program
 from tests.unit.admin_cli.cli import open_cli
 
+pytestmark = pytest.mark.exhaustive
+
 SOURCE = ROOT / collection.SOURCE
 TIMEOUT_SECONDS = 300
 CERTIFICATES = [

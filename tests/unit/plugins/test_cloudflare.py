@@ -202,6 +202,7 @@ async def test_rate_limit_error_has_retry_after(server: Server) -> None:
     assert (outcome.cause, outcome.response["retry_after"]) == ("unavailable", 42)
 
 
+@pytest.mark.exhaustive
 async def test_missing_credentials_error_names_the_variables(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, env=server.bare())
     assert (outcome.code, outcome.cause) == (1, "input")

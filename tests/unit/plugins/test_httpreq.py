@@ -61,6 +61,7 @@ async def test_rejection_is_reported_with_only_its_status(server: Server, status
     assert outcome.error.endswith(f"responded with HTTP status {status}")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("variable", "value"), [("HTTPREQ_ENDPOINT", ""), ("HTTPREQ_ENDPOINT", "ftp://x"), ("HTTPREQ_MODE", "raw")]
 )

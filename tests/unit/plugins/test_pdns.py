@@ -295,6 +295,7 @@ async def test_invalid_arguments_print_the_usage(arguments: tuple[str, ...]) -> 
     assert outcome.stderr == "usage: pdns describe | present NAME VALUE [ZONE] | cleanup NAME VALUE [ZONE]\n"
 
 
+@pytest.mark.exhaustive
 async def test_state_folder_owned_by_another_user_is_not_used(server: Server, tmp_path: Path) -> None:
     (tmp_path / f"acme-manager-pdns-{os.getuid()}").symlink_to(tmp_path)
     outcome = await run("pdns", "present", NAME, "ours", env=server.env(TMPDIR=str(tmp_path)))

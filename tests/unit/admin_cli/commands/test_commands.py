@@ -6,6 +6,7 @@ import shutil
 import stat
 from pathlib import Path
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -23,6 +24,8 @@ from tests.unit.server.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN
 from tests.unit.server.access.principals import Principal
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.web.access.helpers import configure_common
+
+pytestmark = pytest.mark.exhaustive
 
 __all__ = ["work_in_empty_folder"]  # fixtures
 

@@ -8,6 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import jsonschema
+import pytest
 import yaml
 
 from acme_manager.admin_cli.declarative import server_check
@@ -61,6 +62,7 @@ certificates:
 """
 
 
+@pytest.mark.exhaustive
 async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypatch):
     async with open_site() as first, open_site() as second:
         preview = await first.run("diff", FILE, ACME_MANAGER_API_KEY="auditor")

@@ -62,6 +62,7 @@ def generate_requests(generator, number):
     yield "POST", f"/certificate{query}", {"issuer": "test", "domain": f"N{number}.example", **certificate}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2))
 async def test_every_export_matches_its_server(seed):
     generator = random.Random(seed)

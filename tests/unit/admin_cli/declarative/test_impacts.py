@@ -18,6 +18,7 @@ DISRUPTIVE_FILES = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("title", DISRUPTIVE_FILES)
 async def test_change_that_cuts_off_a_host_needs_the_flag(title):
     text = DISRUPTIVE_FILES[title] + "---\nversion: 1\nteams: [{owner: other}]\n"
@@ -38,6 +39,7 @@ async def test_change_that_cuts_off_a_host_needs_the_flag(title):
         assert await site.apply(text, "--prune", "--allow-in-use")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "new"), [("30d", "20d"), ("30d", "30d, domains: [typo.example]"), ("a.example", "typo.example")]
 )

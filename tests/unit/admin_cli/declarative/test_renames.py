@@ -25,6 +25,7 @@ async def read_key_and_serial(site, key):
     return stored.private_key, stored.certificate.serial
 
 
+@pytest.mark.exhaustive
 async def test_certificate_keeps_its_key_and_stays_revocable_through_renames():
     async with open_site() as site, audited(site.server.api):
         api = site.server.api
@@ -81,6 +82,7 @@ async def test_rename_and_reissue_fit_into_a_full_quota():
         assert await site.apply(text, "--prune") == {}
 
 
+@pytest.mark.exhaustive
 async def test_impossible_renames_are_refused_before_any_change():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: www", "owner: shop, name: a", "owner: shop, name: b"))

@@ -55,6 +55,7 @@ async def test_saved_plan_has_no_secrets_and_is_applied_once(tmp_path):
         assert (await site.run("apply", None, "--plan", str(path), "--yes")).exit_code == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CONCURRENT_CHANGES)
 async def test_outdated_plan_changes_nothing(tmp_path, case):
     async with open_site() as site:

@@ -74,6 +74,7 @@ def test_mistakes_of_all_files_are_reported(tmp_path):
     assert [mistake[:2] for mistake in caught.value.mistakes] == [(f"{tmp_path}/a.yml", 2), (f"{tmp_path}/b.yml", 4)]
 
 
+@pytest.mark.exhaustive
 async def test_team_changes_and_prunes_only_its_own_resources(tmp_path):
     generator = random.Random(1)
     expected = {"web": ["a"], "shop": ["a"], "pay": ["a"]}

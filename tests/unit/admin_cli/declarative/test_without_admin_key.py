@@ -20,6 +20,7 @@ def format_file(**sections):
     return json.dumps({"version": 1, **sections})
 
 
+@pytest.mark.exhaustive
 async def test_team_plans_applies_and_prunes_only_its_own_resources():
     async with open_cli() as cli:
         await cli.run("certificate request kept.blog.example --issuer test", Principal.OTHER_TOKEN)

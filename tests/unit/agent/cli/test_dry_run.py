@@ -18,6 +18,8 @@ from acme_manager.domain.access.token import encode_bearer_token
 from tests.unit.agent.conftest import cheap_files, no_services
 from tests.unit.agent.harness import Host, Server, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["cheap_files", "host", "no_services"]
 
 # Command lines, and a text that their dry run must print. The empty name stands for the program without a command.

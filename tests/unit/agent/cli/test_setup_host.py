@@ -441,6 +441,7 @@ def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_n
     assert f"would still serve {own}" in output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("own_edit", ["", "# edited between two setups\n"])
 def test_host_can_be_retired_after_certificates_were_merged(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_edit: str

@@ -159,6 +159,7 @@ def test_misleading_settings_fail_the_check_but_still_load(
     assert all(reason in message for message in refused.values())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("program", "first", "second", "refused"),
     [
@@ -279,6 +280,7 @@ async def test_unknown_file_owner_does_not_stop_renewals(host: Host) -> None:
     assert host.text(f"{NAME}.crt") == host.server.stored[NAME].cert
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_hosts_with_colliding_file_names_keep_their_files(host: Host, plain: bool) -> None:
     names = ("shop", "shop.ca")
@@ -295,6 +297,7 @@ async def test_hosts_with_colliding_file_names_keep_their_files(host: Host, plai
         assert {result.step.action for result in (await host.run()).step_results} == {"keep"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("command", ["touch ran && touch ran", "touch ran; true", "touch ran $HOME", "X=1 touch ran"])
 async def test_truncated_command_is_never_run(host: Host, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.chdir(host.folder)

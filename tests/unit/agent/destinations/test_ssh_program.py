@@ -56,6 +56,7 @@ FOREIGN = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", FOREIGN)
 def test_file_with_other_content_stops_the_whole_delivery(tmp_path: Path, kind: str) -> None:
     (tmp_path / "file").write_text(FOREIGN[kind])
@@ -64,6 +65,7 @@ def test_file_with_other_content_stops_the_whole_delivery(tmp_path: Path, kind: 
     assert not (tmp_path / "key").exists()
 
 
+@pytest.mark.exhaustive
 def test_output_of_real_tools_is_overwritten(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text(KEY + CERTIFICATE)

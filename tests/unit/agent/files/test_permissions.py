@@ -49,6 +49,7 @@ def write_plain(host: Host) -> None:
         left.rmdir() if left.is_dir() and not left.is_symlink() else left.unlink()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("before", ["links", "plain files"])
 async def test_manual_permissions_survive_renewals(host: Host, before: str) -> None:
     host.configure(WWW)
@@ -156,6 +157,7 @@ def can_read(path: Path, *, user: int = 1, group: int = 1) -> bool:
     return not subprocess.run(argv, capture_output=True, check=False).returncode
 
 
+@pytest.mark.exhaustive
 @as_root
 @pytest.mark.usefixtures("as_anybody")
 @pytest.mark.parametrize("plain", [False, True])

@@ -28,6 +28,8 @@ from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.event_streams import LIST, open_node
 from tests.unit.server.api.hosts.long_polls import EVENTS
 
+pytestmark = pytest.mark.exhaustive
+
 CERTIFICATE = CertificateId("alice", "test", "example.com")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import attrs
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -93,6 +94,7 @@ def test_command_that_kills_the_agent_is_done_once_the_certificate_is_served() -
 texts = st.sampled_from(["", "reload a", "reload b"])
 
 
+@pytest.mark.exhaustive
 @given(
     st.dictionaries(st.text(), st.builds(LocalDeploymentState, left=st.frozensets(st.sampled_from(PostDeployHook)))),
     st.dictionaries(st.text(), texts),

@@ -162,6 +162,7 @@ async def test_each_address_of_a_service_is_verified(machine: Machine) -> None:
     assert await machine.verify() == "failure"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("with_check", [False, True])
 async def test_one_outdated_process_of_two_is_always_a_failure(machine: Machine, with_check: bool) -> None:
     await machine.start_services()
@@ -245,6 +246,7 @@ async def drop_name(machine: Machine, monkeypatch: pytest.MonkeyPatch, site_name
     assert "api.example.com" not in machine.installed.names
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fix", ["retire the name", "add the name", "another certificate", "delete the results"])
 async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machine: Machine, monkeypatch, fix) -> None:
     site_names = {"www.example.com", "api.example.com"}

@@ -244,6 +244,7 @@ async def test_wrong_certificate_on_any_address_is_a_mismatch() -> None:
             assert not expected_error or served.message.startswith(f"{name} at {last} serves a different certificate")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_server_with_two_key_types_is_probed_for_the_expected_type(version: ssl.TLSVersion) -> None:
     ecdsa, rsa = leaf(), leaf(rsa=True)

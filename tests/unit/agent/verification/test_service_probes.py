@@ -160,6 +160,7 @@ async def test_web_servers_are_probed_for_all_names_and_other_services_for_files
     assert (993, "shop") in host.probes
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("process", "runs"), [(8, 1), (7, 3)], ids=["reload", "change without a trace"])
 async def test_wrong_certificate_of_one_site_among_many_is_found_soon(host: Host, process: int, runs: int) -> None:
     ours = {f"site{number}": leaf(f"site{number}") for number in range(250)}

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("name", ["server", "client"])
 def test_version_is_printed_without_importing_dependencies(name: str) -> None:

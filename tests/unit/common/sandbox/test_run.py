@@ -213,6 +213,7 @@ async def test_a_run_that_is_cancelled_at_any_moment_leaves_nothing(tmp_path: Pa
     assert took < SOON
 
 
+@pytest.mark.exhaustive
 async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -> None:
     program = ExternalProgram(path=Path("/bin/true"))
     await run_sandboxed_program(program, [], env={})

@@ -180,6 +180,7 @@ def test_ca_options_read_every_format_and_explain_unusable_files(option, tmp_pat
             CA_OPTIONS[option](saved(tmp_path, str(number), content))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("option", KEY_PAIR_OPTIONS)
 def test_certificate_and_key_options_read_every_format_and_explain_unusable_files(option, tmp_path):
     load = KEY_PAIR_OPTIONS[option]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import product
 
+import pytest
+
 from acme_manager.domain.access.pattern_index import PatternIndex
 from acme_manager.domain.access.patterns import matches_any_pattern, name_overlaps_patterns
 
@@ -12,6 +14,7 @@ def _join_labels(*labels: str) -> list[str]:
     return [".".join(parts) for length in (1, 2, 3) for parts in product(labels, repeat=length)]
 
 
+@pytest.mark.exhaustive
 def test_candidates_include_every_match_also_after_removals() -> None:
     patterns = [*_join_labels("ab", "A*", "*", "?b", "[*]", "ü"), "a[.]b", "ab?ab", "spiffe://ab/X*", "10.0.*", "a]b"]
     names = _join_labels("ab", "a", "xn--tda")

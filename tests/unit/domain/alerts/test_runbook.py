@@ -23,6 +23,8 @@ from acme_manager.server.http_server.responses.problem_kinds import get_problem_
 from scripts.generators.runbook import GENERATED
 from scripts.support import website
 
+pytestmark = pytest.mark.exhaustive
+
 ROOT = Path(__file__).parents[4]
 FILES_THAT_CAUSE_ALERTS = (
     "unit/server/web/overview/test_alert_advice.py",

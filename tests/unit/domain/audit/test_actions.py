@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import acme_manager
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import AuditRecord
@@ -46,6 +48,7 @@ def list_literals(*expressions: ast.expr) -> Iterator[str]:
                 yield from list_literals(expression.body, expression.orelse)
 
 
+@pytest.mark.exhaustive
 def test_every_audit_action_has_a_label_and_every_label_is_used() -> None:
     sources = [path.read_text() for path in Path(acme_manager.__file__).parent.rglob("*.py")]
     has_candidate = re.compile(f'"({_ACTION.pattern})"').search  # parsing every module would take seconds

@@ -108,6 +108,7 @@ def is_accepted_by_openssl(chain, root, crls):
     return True
 
 
+@pytest.mark.exhaustive
 def test_verdict_agrees_with_openssl_on_random_hierarchies():
     accepted = 0
     for seed in range(300):

@@ -35,6 +35,7 @@ def certificate(authority: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate(authority[authority.index("-----BEGIN CERT") :].encode())
 
 
+@pytest.mark.exhaustive
 def test_signing_intermediate_is_published_a_week_early_and_outlives_its_certificates() -> None:
     bundle = ""
     first_seen = dict[str, datetime]()

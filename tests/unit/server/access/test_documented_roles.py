@@ -183,6 +183,7 @@ def list_documented_scopes():
                 yield pytest.param(rule, SCOPES_BY_CELL[cells["API token"]], id=rule)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("rule", "scopes"), list(list_documented_scopes()))
 async def test_documented_scope_is_necessary_and_sufficient(rule, scopes, tmp_path):
     route = next(route for route in ROUTES if route.rule == rule)

@@ -9,7 +9,7 @@ import structlog
 
 from tests.unit.server.access.harness import open_scene
 from tests.unit.server.access.outcomes import violations
-from tests.unit.server.access.principals import EVERYBODY, OTHER_TEAM
+from tests.unit.server.access.principals import OTHER_TEAM
 from tests.unit.server.access.routes import LOGIN_ROUTES, ROUTES
 
 pytestmark = pytest.mark.usefixtures("reused_alert_count")
@@ -38,13 +38,20 @@ async def test_every_route_has_a_row_in_the_matrix(packages):
 
 
 @pytest.mark.parametrize("given", dict.fromkeys(route.given for route in ROUTES))
-async def test_reads_and_refusals_match_the_matrix(given, packages):
+@pytest.mark.parametrize(
+    "principals",
+    [
+        pytest.param(OTHER_TEAM, id="other team"),
+        pytest.param(~OTHER_TEAM, id="everybody else", marks=pytest.mark.exhaustive),
+    ],
+)
+async def test_reads_and_refusals_match_the_matrix(given, principals, packages):
     """These requests change nothing, so all routes with the same precondition share a node."""
     failures = []
     async with open_scene(packages, given) as scene:
         for route in ROUTES:
             if route.given is given:
-                for principal in ~route.allowed if route.is_write else EVERYBODY:
+                for principal in (principals & ~route.allowed) if route.is_write else principals:
                     failures += await violations(scene, route, principal)
     assert not failures, "\n".join(failures)
 

@@ -10,6 +10,7 @@ from tests.unit.server.access.named_object_model import NamedObjectSite
 from tests.unit.server.api.harness import open_api
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
 async def test_successors_inherit_exactly_what_the_model_allows(seed):
     site = NamedObjectSite(random.Random(seed))

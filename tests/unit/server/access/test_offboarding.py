@@ -45,6 +45,8 @@ from tests.unit.server.services.certificates.interrupted_requests import finish_
 from tests.unit.server.services.harness import NOW, token_params
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 SERVER_KEY = f"{TEAM}/{ISSUER}/www.example.com"
 DOWNLOAD = f"/api/v1/certificate/{ISSUER}/www.example.com"
 OFFBOARD = "/api/v1/users/offboard"

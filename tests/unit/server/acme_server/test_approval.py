@@ -145,6 +145,7 @@ async def test_denied_client_gets_error_and_can_still_be_approved() -> None:
         assert (await client.order("www.example.com"))[0].status_code == 201
 
 
+@pytest.mark.exhaustive
 async def test_flooding_does_not_evict_other_clients_and_list_can_be_cleared() -> None:
     clock = MovableClock()
     async with open_audited(clock=clock, approval=True) as server:
@@ -166,6 +167,7 @@ async def test_flooding_does_not_evict_other_clients_and_list_can_be_cleared() -
         await register_pending(server)
 
 
+@pytest.mark.exhaustive
 async def test_full_pending_list_rate_limits_new_clients() -> None:
     async with open_audited(clock=MovableClock(), approval=True) as server:
         for _ in range(100):
@@ -206,6 +208,7 @@ def test_source_with_most_pending_accounts_is_evicted(
     assert choose_account_to_evict([client_at(*fields) for fields in pending], client_at(*new)).created_at == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
     async with open_audited(approval=True) as server:

@@ -62,6 +62,7 @@ def test_clients_are_identified_by_their_user_agent() -> None:
     assert {header: identify_client(header).name for header in names_by_header} == names_by_header
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seconds_until_failure", [0, 50])
 async def test_every_client_shows_why_its_order_failed_and_can_order_again(
     autojump_clock: object, seconds_until_failure: int
@@ -92,6 +93,7 @@ async def test_every_client_shows_why_its_order_failed_and_can_order_again(
             assert body["status"] == ("invalid" if expects_order else 403), behavior.name
 
 
+@pytest.mark.exhaustive
 async def test_no_client_gives_up_after_a_refused_name_or_a_lost_order(autojump_clock: object) -> None:
     async with open_acme_test_server() as server:
         for behavior in BEHAVIORS:

@@ -52,6 +52,7 @@ async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revo
         assert list_validity_at_ca(server, old, new) == [False, True]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("new", ["on another host", "with another kind of key", "renewed before", "with other names"])
 async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:

@@ -344,6 +344,7 @@ async def test_orders_with_a_csr_outlive_a_restart_of_all_nodes() -> None:
         assert (len(server.harness.ca.resumed), server.harness.ca.placed) == (1, [])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("then", ["asks for its order", "orders with another key", "is never seen again"])
 async def test_resumed_order_is_not_finalized_until_client_returns(autojump_clock: object, then: str) -> None:
     reached = trio.Event()

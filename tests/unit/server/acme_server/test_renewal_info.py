@@ -100,6 +100,7 @@ async def test_unknown_certificate_has_no_renewal_info() -> None:
         assert (await server.http.get("/acme/renewal-info/nonsense")).status_code == 404
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("state", ["current", "replaced", "deleted", "revoked"])
 async def test_known_serial_number_of_another_ca_gets_no_renewal_information(state):
     async with open_acme_test_server() as server:

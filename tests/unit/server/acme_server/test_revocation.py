@@ -49,6 +49,7 @@ async def listed(server: AcmeTestServer, headers: Mapping[str, str]) -> list[dic
     return list(await (await server.http.get("/api/v1/certificate/metadata", headers=headers)).get_json())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("named", [0, 1, 2])
 async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key: bool) -> None:
@@ -117,6 +118,7 @@ async def test_other_accounts_need_delete_permission_to_revoke() -> None:
         assert await revoke(await server.registered(), chain) == (200, "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("later", [timedelta(), timedelta(days=10)])
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("record_change", ["deleted", "more names", "other names", "twelve renewals"])
@@ -330,6 +332,7 @@ async def test_key_compromise_revokes_current_certificate_without_replaces() -> 
         assert (await server.harness.operations.get_progress(server.harness.operations.get_operation(id))).spared == 1
 
 
+@pytest.mark.exhaustive
 async def test_bulk_revocation_revokes_all_versions() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()

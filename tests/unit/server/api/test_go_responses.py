@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import pytest
 
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
@@ -236,6 +237,7 @@ def with_issuer(api: Api, name: str) -> None:
     )
 
 
+@pytest.mark.exhaustive
 async def test_responses_match_go_version_except_for_intended_differences() -> None:
     intended = {name: answer for answers in MEANT.values() for name, answer in answers.items()}
     async with open_api() as api:

@@ -107,6 +107,7 @@ async def test_server_that_never_responds_is_unhealthy(monkeypatch, capsys):
     assert capsys.readouterr().out.startswith("unhealthy: no answer at 127.0.0.1:")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("address", "expected_message"),
     [("127.0.0.1:{free_port}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must include the port")],

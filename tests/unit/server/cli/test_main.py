@@ -490,6 +490,7 @@ def test_extra_argument_exits_with_2() -> None:
     assert ended.value.code == 2
 
 
+@pytest.mark.exhaustive
 def test_package_runs_as_a_module(config: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "acme_manager", "-config-check", f"-config-path={config}"],
@@ -498,6 +499,7 @@ def test_package_runs_as_a_module(config: Path) -> None:
     assert (done.returncode, done.stdout) == (0, "config file is valid\n")
 
 
+@pytest.mark.exhaustive
 def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Path) -> None:
     fifo = tmp_path / "config.yml"
     os.mkfifo(fifo)

@@ -118,6 +118,7 @@ def test_a_certificate_is_described_by_names_issuer_and_expiry() -> None:
     assert "2026-02-01 03:04 UTC" in text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("leaderless", "led"), [(3, True), (10_000, False)])
 async def test_the_first_token_waits_for_a_leader_but_not_forever(
     leaderless: int, led: bool, autojump_clock: MockClock

@@ -35,6 +35,7 @@ _SCALE = 10
 _USUAL_RECORDS = 10
 _RECORD_KINDS = 4  # that one loop may cover, such as the kinds of tokens
 _DEFAULT_PARAMETER_BYTES = 8 * KIB
+_SAMPLE_STEP = 20  # the default selection tries one in this many operations
 _MAX_GROWTH = 3 * _SCALE
 _NEGLIGIBLE_CALLS_PER_ITEM = 10  # of one function, per element or record
 _MAX_CONSTANT_ELEMENTS = 100  # a parameter with such a low limit is a constant factor
@@ -186,7 +187,7 @@ def _drop_repeated_single_values(operations: Sequence[Operation]) -> list[Operat
 @pytest.mark.parametrize(
     "max_bytes",
     [
-        pytest.param(0, id="stored data only"),
+        pytest.param(0, id="sample without parameters"),
         pytest.param(_DEFAULT_PARAMETER_BYTES, marks=pytest.mark.exhaustive),
         pytest.param(MAX_BODY_BYTES, marks=pytest.mark.long),
     ],
@@ -198,7 +199,7 @@ async def test_work_is_linear_in_stored_data_and_in_every_parameter(max_bytes: i
         assert sum(len(operation.parameters) for operation in operations) > 500
         operations.sort(key=lambda operation: operation.method != "GET")  # writes invalidate caches
         if max_bytes == 0:
-            operations = [attrs.evolve(operation, parameters=[]) for operation in operations]
+            operations = [attrs.evolve(operation, parameters=[]) for operation in operations[::_SAMPLE_STEP]]
         elif max_bytes < MAX_BODY_BYTES:
             operations = _drop_repeated_single_values(operations)
         checks: list[tuple[str, Callable[[], Awaitable[str]]]] = [

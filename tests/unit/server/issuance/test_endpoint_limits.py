@@ -58,6 +58,7 @@ async def test_throttled_revocation_or_ari_request_does_not_slow_down_orders(
         assert issuer._client.transport._overall_group.limiter.rate >= before
 
 
+@pytest.mark.exhaustive
 async def test_concurrent_orders_respect_lets_encrypt_nonce_limit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:

@@ -33,6 +33,7 @@ CONTACT: dict[str, object] = {"contact": "ops@example.org"}
 BOUND: dict[str, object] = {"eab": True, "kid": KID, "hmac": base64.urlsafe_b64encode(HMAC).decode()}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CAS)
 async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: MockClock, name: str) -> None:
     ca = FakeCa.like(name)

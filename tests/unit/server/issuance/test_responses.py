@@ -44,6 +44,7 @@ async def use_every_resource(issuer):
     await issuer.accounts.rotate_account_key()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("resource", RESOURCES.split())
 async def test_foreign_response_means_that_the_ca_was_not_reached(autojump_clock, resource):
     for response in FOREIGN_RESPONSES:

@@ -43,6 +43,7 @@ def parse_url(url: str) -> Any:
     return create_service(url, AppriseDeliveryTracker("", []), restricted=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("url", "is_usable"),
     [
@@ -84,6 +85,7 @@ def test_microsoft_365_sends_with_an_oauth_token(monkeypatch: pytest.MonkeyPatch
     assert "ann@example.com" in mail["data"]
 
 
+@pytest.mark.exhaustive
 async def test_url_is_checked_in_a_process(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not await send.is_usable_apprise_url(f"{EMAIL}&to=nobody")
     monkeypatch.setattr(send, "_APPRISE_PROGRAM", "/missing.py")

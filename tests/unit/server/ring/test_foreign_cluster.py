@@ -75,6 +75,7 @@ async def running(harness: Harness, names: Sequence[str]) -> Running:
     return leader
 
 
+@pytest.mark.exhaustive
 def test_two_clusters_that_meet_are_unaffected() -> None:
     async def scenario(harness: Harness) -> None:
         other = MemoryFence(delay=0.01, place="elsewhere")

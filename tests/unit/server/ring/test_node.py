@@ -35,6 +35,8 @@ from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
 from tests.unit.server.ring.harness import Harness, Running, VirtualClock, literally, until, virtually
 
+pytestmark = pytest.mark.exhaustive
+
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))]  # simulations have hundreds
 
 

@@ -27,6 +27,7 @@ async def cluster(harness: Harness, size: int) -> None:
     await until(lambda: all(node.ring.get_data_format() == formats.NEWEST for node in harness.nodes.values()), 20)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("order", [("n1", "n2", "n3"), ("n3", "n1", "n2"), ("n2", "n3", "n1")])
 def test_any_node_leads_immediately_after_graceful_stop_of_all_nodes(order: tuple[str, ...]) -> None:
     async def scenario(harness: Harness) -> None:
@@ -54,6 +55,7 @@ def test_any_node_recovers_cluster_after_simultaneous_stop() -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_last_node_takes_over_and_reports_when(size: int) -> None:
     async def scenario(harness: Harness) -> None:
@@ -86,6 +88,7 @@ def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> Non
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None:
     async def scenario(harness: Harness) -> None:
         await cluster(harness, 3)

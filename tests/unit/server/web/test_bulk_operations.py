@@ -146,6 +146,7 @@ async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
         assert "Move 1 certificate" in (await admin.get()).id("progress").text
 
 
+@pytest.mark.exhaustive
 async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice")
@@ -187,6 +188,7 @@ async def test_link_prefills_form_and_preview_links_back() -> None:
         assert back.form("operation-preview").values | {"form_token": ""} == values | {"form_token": ""}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("typed", "field"),
     [

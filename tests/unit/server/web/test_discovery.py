@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from urllib.parse import parse_qs
 
+import pytest
+
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import key_to_pem
@@ -125,6 +127,7 @@ async def test_empty_list_has_no_filters_and_import_error_refers_to_the_pasted_t
         assert "text contains no certificate in PEM, DER or PKCS#7 format" in page.wrong()["text"]
 
 
+@pytest.mark.exhaustive
 async def test_page_limits_locations_and_api_returns_all() -> None:
     async with open_api() as api:
         headers = api.token()

@@ -34,6 +34,7 @@ def hits(page: Page) -> dict[str, list[str]]:
     return {section.one("h2").text: [link.text for link in section.all("a", class_="hit")] for section in sections}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("typed", "kind", "first"),
     [
@@ -65,6 +66,7 @@ async def test_search_finds_all_kinds_of_objects_despite_typos(typed: str, kind:
         assert (await admin.get(link)).status == 200
 
 
+@pytest.mark.exhaustive
 async def test_search_suggests_corrections(autojump_clock: object) -> None:
     async with open_api() as api:
         add_sample_data(api)

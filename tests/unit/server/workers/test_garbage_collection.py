@@ -63,6 +63,7 @@ async def test_many_connections_keep_young_generations_small_and_suspend_full_co
         assert gc.get_threshold() == thresholds
 
 
+@pytest.mark.exhaustive
 async def test_old_garbage_is_collected_once_the_heap_has_doubled(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ async def test_review_of_an_sso_name_points_to_the_api_key():
         assert "not of a known SSO user" in await cli.text("user offboard zoe --yes", expect=1)
 
 
+@pytest.mark.exhaustive
 async def test_pages_name_tokens_and_revoked_versions():
     async with open_cli() as cli:
         admin = await administrator(build_api(cli))

@@ -21,6 +21,7 @@ from tests.unit.server.web.browser import administrator
 VIEW = Principal.VIEW_TOKEN
 
 
+@pytest.mark.exhaustive
 async def test_view_token_monitors_and_never_gets_a_key():
     async with open_cli() as cli:
         assert "--scope view" in await cli.text("token create --help")
@@ -43,6 +44,7 @@ async def test_view_token_monitors_and_never_gets_a_key():
         assert DOMAIN not in await cli.text("certificate list", VIEW)
 
 
+@pytest.mark.exhaustive
 async def test_form_creates_an_expiring_view_token():
     async with open_cli() as cli:
         admin = await administrator(build_api(cli))

@@ -1,5 +1,7 @@
 """The commands for imported certificates."""
 
+import pytest
+
 from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
@@ -8,6 +10,7 @@ from tests.unit.server.access.principals import Principal
 from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 
 
+@pytest.mark.exhaustive
 async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
     bundle = PemBundle(certificate=sign_csr(OWN_CSR).decode(), chain=CA_BUNDLE.decode(), key=OWN_KEY.decode())
     (tmp_path / "shop.pfx").write_bytes(build_pkcs12(bundle, "shop", "secret"))

@@ -38,6 +38,7 @@ async def open_site():
             yield site
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 @pytest.mark.parametrize(
     ("port_80", "dns_works", "expected"),
@@ -272,6 +273,7 @@ async def test_cli_renames_and_undoes_without_an_order():
         assert len(site.api.harness.ca.placed) == 1
 
 
+@pytest.mark.exhaustive
 async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
     async with open_site() as site, audited(site.api):
         with site.api.services.catalogue.certificates.watch_state():
@@ -301,6 +303,7 @@ async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
                 assert [entry.object for entry in entries] == [site.find().key] * 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("scope", ["read", "update"])
 async def test_token_shows_its_downloads_and_last_use(scope):
     async with open_site() as site:

@@ -48,6 +48,7 @@ async def edit(site, **fields):
     return page
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
     async with open_site() as site:
@@ -80,6 +81,7 @@ async def test_refused_move_changes_nothing(monkeypatch):
         assert harness.state.certificates.get(before.key) == before
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_primary_domain_and_issuer_change_in_one_step(interface):
     async with open_site() as site:
@@ -150,6 +152,7 @@ def close_port_80_and_add_credentials(site, monkeypatch):
     monkeypatch.setattr(site.api.services.preflight.dns, "_credentials", credentials)
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 @pytest.mark.parametrize(
     ("option", "field", "value", "expected"),
@@ -170,6 +173,7 @@ async def test_edit_gets_the_challenge_of_a_new_request(monkeypatch, interface, 
         assert site.find().dns_challenge == expected
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_path, interface):
     (tmp_path / "bought.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)

@@ -37,6 +37,7 @@ def set_connection(cli, disconnected_at=0):
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["together", "token first", "bulk"])
 async def test_host_without_token_is_an_outage_until_it_enrolls_again(path, monkeypatch):
     monkeypatch.setattr(certificate_revocation, "_DEPLOYMENT_TIMEOUT_SECONDS", 0)
@@ -87,6 +88,7 @@ async def test_forecast_relies_only_on_a_connected_agent():
         assert "First outage: immediately" in await cli.text(f"{REPLACE_KEY} --dry-run")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("action", ["certificate-replace-key", "certificate-revoke"])
 async def test_form_names_the_remedy_and_keeps_the_host(action):
     async with open_cli() as cli:

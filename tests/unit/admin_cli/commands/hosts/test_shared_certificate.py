@@ -3,6 +3,8 @@
 import base64
 import re
 
+import pytest
+
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
@@ -61,6 +63,7 @@ async def test_advised_command_makes_a_certificate_shareable(tmp_path):
         assert "/install/" in await cli.text("host add own.example.com")
 
 
+@pytest.mark.exhaustive
 async def test_page_and_show_count_the_hosts_that_serve_a_renewal():
     async with open_cli() as cli:
 

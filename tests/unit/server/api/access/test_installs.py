@@ -196,6 +196,7 @@ async def enroll_host(api):
     return {"id": token.id, "token": bearer}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("revoke", ["true", "false"])
 @pytest.mark.parametrize("has_unrelated_successor", [False, True])
 async def test_replacement_is_compared_with_the_last_names(revoke, has_unrelated_successor):

@@ -42,6 +42,7 @@ class RecordingStorage(MemoryStorage):
         return version
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path", "body"),
     [

@@ -39,6 +39,7 @@ async def fill(api: Api, count: int) -> None:
     await trio.sleep(30)
 
 
+@pytest.mark.exhaustive
 async def test_export_includes_entries_that_are_only_in_storage(autojump_clock: MockClock) -> None:
     async with open_api() as api, audited(api):
         await fill(api, 2500)
@@ -87,6 +88,7 @@ async def test_ui_export_uses_page_filters(autojump_clock: MockClock) -> None:
         assert len(exported.body.splitlines()) == 21
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("version", [{}, {"http1": False, "http2": True}], ids=["HTTP/1.1", "HTTP/2"])
 async def test_interrupted_export_fails_on_client(version: dict[str, bool]) -> None:
     async with open_server() as server, audited(server.api):

@@ -89,6 +89,7 @@ async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: Mock
             assert [entry["object"] for entry in await entries(api, "?action=key")] == ["alice/test/a.example"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize("later_segments", [0, 110])
 async def test_key_read_is_not_recorded_again_after_a_restart(

@@ -87,6 +87,7 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
         assert labels_in(api) == {"a": "team=web", "b": "team=web", "c": ""}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("address", "total"),
     [("certificates?label=env%3Dprod", 2), ("certificates?sort=expires&q=web", 2), ("certificates", 3)],

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import httpx
+import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
@@ -27,6 +28,7 @@ class SlowStorage(MemoryStorage):
         return await super().get(key, version)
 
 
+@pytest.mark.exhaustive
 async def test_waiting_owners_are_served_before_loading_completes(autojump_clock: MockClock) -> None:
     storage, owners = SlowStorage(FixedClock()), {"alice": 40, "bob": 20, "carol": 0}
     async with open_harness(storage) as harness:

@@ -172,6 +172,7 @@ async def test_the_openapi_document_is_built_once(monkeypatch: pytest.MonkeyPatc
             assert (await (await api.client.get("/swagger/doc.json")).get_json())["openapi"] == "first"
 
 
+@pytest.mark.exhaustive
 async def test_the_openapi_document_is_valid_and_has_every_route() -> None:
     async with open_api() as api:
         response = await api.client.get("/swagger/doc.json")
@@ -213,6 +214,7 @@ async def test_the_openapi_document_is_valid_and_has_every_route() -> None:
         assert (types["wait"], types["revoke"], types["versions"]) == ("number", "boolean", "boolean")
 
 
+@pytest.mark.exhaustive
 async def test_swagger_examples_are_accepted() -> None:
     async with open_api() as api:
         headers = {**api.token(), **ADMIN}

@@ -80,6 +80,7 @@ def test_pasted_numbers_are_told_from_words(text: str, expected: set[str]) -> No
     assert parse_pasted_identifiers(text) == expected
 
 
+@pytest.mark.exhaustive
 async def test_output_of_openssl_finds_every_kind_and_all_links_open() -> None:
     async with open_api() as api:
         leaves = [
@@ -133,6 +134,7 @@ async def test_destroyed_version_is_found_in_the_audit_log_of_its_owner() -> Non
         assert "revoked versions" in response["notes"][-1]
 
 
+@pytest.mark.exhaustive
 async def test_revoked_certificate_is_found_in_any_part_of_the_audit_log(autojump_clock: object) -> None:
     async with open_api() as api, audited(api):
         body = {"issuer": "test", "domain": "a.example", "san": "leak.example", "name": "web"}

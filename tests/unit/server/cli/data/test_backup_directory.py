@@ -19,6 +19,7 @@ def commands(tmp_path, monkeypatch):
     return Commands(tmp_path, monkeypatch)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
 async def test_no_cluster_loses_or_gets_the_backups_of_another(commands, capsys, seed):
     """The model knows which storage object wrote each file, and never looks at names or IDs."""

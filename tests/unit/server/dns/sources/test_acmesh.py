@@ -83,6 +83,7 @@ def test_missing_variables_are_reported_before_running(environ: dict[str, str]) 
     assert [error.where for error in caught.value.validation_errors] == ["ACMESH_HOME", "PRETEND_TOKEN"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("change", "error"),
     [

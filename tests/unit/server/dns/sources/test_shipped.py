@@ -23,6 +23,7 @@ PDNS = {"PDNS_API_URL": "http://127.0.0.1:8081", "PDNS_API_KEY": "the key"}
 BY_NAME = {entry.name: entry for entry in SHIPPED}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shipped", SHIPPED, ids=lambda entry: entry.name)
 def test_plugin_description_matches_server_table(shipped: Shipped) -> None:
     command = [sys.executable, "-I", str(locate_shipped_plugin(shipped.name)), "describe"]

@@ -236,6 +236,7 @@ async def test_http2_request_is_forwarded() -> None:
         assert (response.http_version, response.status_code) == ("HTTP/2", 201)
 
 
+@pytest.mark.exhaustive
 async def test_many_writes_share_the_connections() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
         bearer = nodes.leader.api.token()
@@ -617,6 +618,7 @@ async def test_nodes_authenticate_with_certificates(flags: Flags) -> None:
                 assert response.status_code == 201
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "leaf",
     [trustme.CA().issue_cert("127.0.0.1"), authority().issue_cert("elsewhere.example")],

@@ -132,6 +132,7 @@ def reads_raw_query(node: ast.AST) -> bool:
     return node.attr in {"args", "query_string", "full_path"} or (is_of_request and node.attr == "values")
 
 
+@pytest.mark.exhaustive
 def test_no_handler_parses_the_query_string_itself() -> None:
     readers = set()
     paths = [path for name in ("api", "web", "actions", "http_server") for path in (PACKAGE / name).rglob("*.py")]

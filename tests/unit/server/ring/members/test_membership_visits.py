@@ -188,6 +188,7 @@ def test_unchanged_seeds_trigger_no_join() -> None:
 # --- the dead ---
 
 
+@pytest.mark.exhaustive
 def test_dead_members_are_contacted_every_half_minute_for_a_day() -> None:
     ring = knowing(1, push_pull_interval=0, probe_interval=60.0)
     ring.handle_message(dead(), ELSEWHERE, 0.0)

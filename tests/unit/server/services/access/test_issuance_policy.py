@@ -171,6 +171,7 @@ async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
             )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("expired", [False, True])
 @pytest.mark.parametrize(
     ("owner", "team"),

@@ -39,6 +39,7 @@ async def test_use_just_before_a_shutdown_survives(monkeypatch):
         assert (impact.in_use, impact.usage_unknown) == (True, False)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("loss", [None, "upgrade", "damage", "restore"])
 async def test_usage_is_unknown_until_lost_uses_no_longer_count(loss):
     async with run_node(day=0) as harness:

@@ -109,6 +109,7 @@ async def run_random_term(rng, storage, day):
     storage.fail_next.clear()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(6))
 async def test_history_equals_a_full_scan_after_random_faults(seed, autojump_clock):
     rng = random.Random(seed)

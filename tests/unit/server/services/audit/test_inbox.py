@@ -7,6 +7,7 @@ import pwd
 import socket
 from pathlib import Path
 
+import pytest
 import structlog.testing
 import trio
 import trio.testing
@@ -46,6 +47,7 @@ async def test_inbox_entry_is_logged_once(autojump_clock: MockClock) -> None:
         assert await second.whole()
 
 
+@pytest.mark.exhaustive
 async def test_large_inbox_is_processed_in_batches_without_loss(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
         node_under_test.storage.max_strings = 10_000  # a real one gets long lists as one text
@@ -120,6 +122,7 @@ def test_command_entry_names_the_original_login_user(tmp_path: Path) -> None:
     assert describe_invoking_user({}, login) == f"user 12345678 as {own}"
 
 
+@pytest.mark.exhaustive
 async def test_inbox_waits_until_the_leader_has_capacity(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
         node_under_test.storage.max_strings = 100_000

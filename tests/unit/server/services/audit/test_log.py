@@ -67,6 +67,7 @@ async def test_pending_entries_stay_in_the_map_during_a_storage_outage(autojump_
         assert await node_under_test.stored() == ["before", "meanwhile"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sequence_known", [True, False])
 async def test_oldest_of_over_a_thousand_pending_entries_is_dropped_and_reported(
     sequence_known: bool, autojump_clock: MockClock
@@ -298,6 +299,7 @@ async def test_log_reports_possible_loss_without_a_journal(autojump_clock: MockC
             assert await node_under_test.stored() == ["one"]
 
 
+@pytest.mark.exhaustive
 async def test_a_flood_of_refusals_makes_one_entry_a_minute_for_each_source(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
         for number in range(1000):
@@ -403,6 +405,7 @@ async def test_entry_that_an_earlier_release_has_stored_is_not_repeated(autojump
         assert await second.whole()
 
 
+@pytest.mark.exhaustive
 async def test_rollback_beyond_the_shared_map_is_reported_as_a_gap(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
         node_under_test.storage.max_strings = 10_000
@@ -434,6 +437,7 @@ async def long_log() -> AsyncIterator[AuditNode]:
         yield node_under_test
 
 
+@pytest.mark.exhaustive
 async def test_pages_lead_from_the_map_back_through_storage_without_gap_or_repetition(
     autojump_clock: MockClock,
 ) -> None:

@@ -22,6 +22,7 @@ from tests.unit.server.services.backup.helpers import create_backup_bytes, resto
 TEST_COPY = CommonConfig(test_copy=True)
 
 
+@pytest.mark.exhaustive
 async def test_every_route_but_logins_and_downloads_refuses_changes():
     async with open_api(common=TEST_COPY) as api:
         allowed = set()

@@ -96,6 +96,7 @@ async def read_review(buyer):
     return {(group["kind"], group["change"], *group["names"]) for group in groups}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["running nodes", "replace", "empty storage"])
 async def test_review_names_changed_tokens_and_certificates(way):
     storage = FaultyStorage()

@@ -83,6 +83,7 @@ async def test_review_names_lost_entries_although_an_earlier_restore_has_changed
     assert review.may_lack_leaked_keys
 
 
+@pytest.mark.exhaustive
 async def test_replacing_restore_keeps_more_compromised_keys_than_one_record_holds():
     storage = create_storage("production")
     compromised = [(f"leaked/{number:064x}", "1900000000000") for number in range(12_500)]

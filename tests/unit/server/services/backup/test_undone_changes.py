@@ -100,6 +100,7 @@ async def test_review_names_imports_that_a_restore_has_undone():
     assert (group["kind"], group["change"], group["names"]) == ("Certificates", "reverted", ["alice/shop"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("had_newer_data", [True, False])
 async def test_second_restore_lists_what_either_restore_has_changed(had_newer_data):
     storage = create_storage("production", "")

@@ -47,6 +47,7 @@ from tests.unit.server.services.renewal.harness import DAY, HOUR
 FROZEN = CommonConfig(renewal_freezes=("nov-dec",))
 
 
+@pytest.mark.exhaustive
 async def test_replace_uses_new_keys_ignores_the_calendar_and_revokes_old_certificates(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -208,6 +209,7 @@ async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojum
         )
 
 
+@pytest.mark.exhaustive
 async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operation_open(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -278,6 +280,7 @@ async def test_record_without_an_expiry_is_replaced_too(autojump_clock: trio.abc
         assert operating.certificates[0].renewal_count == 1
 
 
+@pytest.mark.exhaustive
 async def test_pause_resume_and_abort_apply_immediately_to_unstarted_items(autojump_clock: trio.abc.Clock) -> None:
     async def before(step: str) -> None:
         await trio.sleep(1 if step == "order" else 0)
@@ -383,6 +386,7 @@ async def test_aborted_operation_does_not_restart_after_a_storage_restore(autoju
         assert operating.revoked == []
 
 
+@pytest.mark.exhaustive
 async def test_next_leader_with_a_slow_clock_continues_without_replacing_twice(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -630,6 +634,7 @@ async def test_operation_ignores_backoff_from_earlier_failures(
         assert [certificate.renewal_count for certificate in operating.certificates] == [1] * (kind == "replace")
 
 
+@pytest.mark.exhaustive
 async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_replacement(
     autojump_clock: trio.abc.Clock,
 ) -> None:

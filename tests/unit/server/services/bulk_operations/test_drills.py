@@ -80,6 +80,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_result_has_first_median_and_last_time_and_lists_the_offline_host(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -122,6 +123,7 @@ async def test_drill_can_be_stopped_and_respects_renewal_hours_by_default(
         assert sum(certificate.renewal_count for certificate in operating.certificates) == 5
 
 
+@pytest.mark.exhaustive
 async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(limits="letsencrypt") as operating:
         await operating.make(30)

@@ -21,6 +21,8 @@ from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.renewal.harness import DAY
 
+pytestmark = pytest.mark.exhaustive
+
 OLD = "ec384"
 GRADUAL_PARAMS = {"key_types": (OLD,), "new_key_type": "EC256", "days": 1}
 PART = DAY / 10

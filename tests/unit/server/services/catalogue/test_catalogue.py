@@ -85,6 +85,7 @@ async def test_page_reports_totals_and_filter_choices() -> None:
     assert page.facets.challenges == {"dns: own": 1, "dns: route53": 3, "http: kvring": 1}
 
 
+@pytest.mark.exhaustive
 async def test_every_column_sorts_both_ways_over_more_than_one_batch() -> None:
     made = [certificate(f"h{number * 7919 % 1301}.example", age=number % 59) for number in range(ROWS_PER_BATCH + 50)]
     with open_catalogue(*made) as shelf:

@@ -39,6 +39,8 @@ from tests.unit.server.services.harness import (
     open_harness,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 TOKENS = {owner: attrs.evolve(ALICE, id=f"t-{owner}", username=owner) for owner in ("alice", "bob")}
 IDS = [CertificateId(owner, name=name) for owner in TOKENS for name in ("www", "mail")]
 WWW, MAIL = IDS[:2]

@@ -39,6 +39,7 @@ def assert_revoked(harness: Harness, versions: list[StoredCertificate]) -> None:
     assert {cert for cert, _ in harness.ca.revoked} == {stored.cert for stored in versions}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_deleted_first", [False, True])
 @pytest.mark.parametrize(
     ("deleted_in", "created_in"),

@@ -112,6 +112,7 @@ async def test_storage_is_searched_once() -> None:
         assert storage.calls == 1
 
 
+@pytest.mark.exhaustive
 async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> None:
     async with after() as harness:
         await harness.services.certificates.pasted_keys.run_once()
@@ -180,6 +181,7 @@ async def edit_as_before(harness: Harness, **changes: str) -> None:
     harness.cluster.put(f"certificate/{WEB.key}", json.dumps(value | changes).encode())
 
 
+@pytest.mark.exhaustive
 async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_leader() -> None:
     async with after() as harness:
         storage = cast("CountingStorage", harness.storage)

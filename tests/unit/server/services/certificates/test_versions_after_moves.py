@@ -67,6 +67,7 @@ class Scenario:
         assert self.list_valid_at_cas() == {current}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_old_copies", [False, True])
 @pytest.mark.parametrize("seed", range(4))
 async def test_random_sequence_agrees_with_the_cas(seed, has_old_copies, monkeypatch, autojump_clock):

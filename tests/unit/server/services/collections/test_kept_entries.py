@@ -91,6 +91,7 @@ async def test_every_kind_moves(batch_size):
         assert await read_record(storage) == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["refused", "lost response", "late"])
 @pytest.mark.parametrize("event", ["retry", "failover", "restart"])
 async def test_move_can_fail_at_each_write(storage, fault, event):

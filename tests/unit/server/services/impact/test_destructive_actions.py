@@ -284,6 +284,7 @@ async def test_preview_names_everything_that_breaks(action, seed):
     assert await list_unannounced_damage(action, seed) == set()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @pytest.mark.parametrize(
     "action", ["revoke certificate", "revoke_earlier certificate", "revoke in bulk", "revoke host"]
@@ -309,6 +310,7 @@ async def test_successor_inherits_no_downloads():
         assert "script-www" not in json.dumps(await site.preview("revoke", WWW))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("reason", "is_restored", "is_revoked"),
     [("keyCompromise", False, True), ("keyCompromise", True, False), ("superseded", False, False)],
@@ -364,6 +366,7 @@ async def test_offboarding_hands_over_the_token_of_a_script():
     assert unused.id in result["ended"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
 async def test_move_does_not_cancel_a_key_replacement(reason):
     async with open_installation(0) as site:
@@ -420,6 +423,7 @@ async def renew_solo(site):
     await site.send("POST /certificate/renew?owner=alice", {"name": "solo"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("later_callers", ["nobody", "agents", "scripts", "same script"])
 async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(later_callers):
     async with open_installation(0) as site:
@@ -443,6 +447,7 @@ async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(late
         assert site.harness.ca.has_revoked(earlier) == (later_callers == "same script")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("team", "settings"),
     [

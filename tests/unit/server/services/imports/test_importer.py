@@ -267,6 +267,7 @@ async def test_leaked_key_is_refused_before_its_replacement_is_imported(reason, 
         await buyer.upload(*files, status=status)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
 @pytest.mark.parametrize("is_bulk", [False, True])
 async def test_certificates_that_share_a_leaked_key_are_marked(reason, is_bulk):

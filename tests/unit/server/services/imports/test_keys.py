@@ -46,6 +46,7 @@ async def assert_key_is_missing(buyer: Buyer, leaf: bytes, **fields) -> str:
     return problem["detail"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", [import_wrong_files, Buyer.buy, automate_and_renew, renew_delete_and_restore])
 async def test_importing_the_earlier_file_undoes_a_change(change):
     async with open_buyer(lookup=MemoryLookup({})) as buyer:

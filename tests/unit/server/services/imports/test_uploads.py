@@ -49,6 +49,7 @@ DELIVERIES = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("delivery", DELIVERIES)
 async def test_every_delivery_gives_the_same_certificates_and_key(delivery):
     upload = await read(*DELIVERIES[delivery]())
@@ -84,6 +85,7 @@ async def test_wrong_password_is_not_quoted():
     assert "mistyped" not in str(raised.value)
 
 
+@pytest.mark.exhaustive
 async def test_decryption_with_billions_of_rounds_is_stopped(monkeypatch):
     monkeypatch.setattr(uploads, "MAX_DECRYPTION_CPU_SECONDS", 1)
     pbkdf2_oid = bytes.fromhex("06092a864886f70d01050c")

@@ -130,6 +130,7 @@ async def test_agents_get_five_minutes_to_replace_an_expired_certificate(monkeyp
         assert [message.severity for receiver, message in site.sent if receiver == "alice"] == [Severity.BAD] * 2
 
 
+@pytest.mark.exhaustive
 async def test_each_outage_is_notified_after_each_other_outage(monkeypatch):
     async with open_site(monkeypatch) as site:
         for names in permutations(OUTAGES, 2):

@@ -80,6 +80,7 @@ async def take_random_step(site: Site, model: Model, rng: random.Random) -> None
         assert await site.call("GET", "health") == health
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 async def test_random_sequences_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)

@@ -24,6 +24,7 @@ async def wait_until_ca_is_contacted(harness) -> None:
         await trio.lowlevel.checkpoint()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("action", ["cancel", "delete credentials"])
 @pytest.mark.parametrize("is_renewal", [False, True])
 async def test_no_record_remains_and_no_certificate_is_lost(action, is_renewal, autojump_clock):

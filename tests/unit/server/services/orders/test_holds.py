@@ -47,6 +47,7 @@ async def test_hold_alerts_and_ends_before_the_expiry(autojump_clock, days):
         assert harness.state.certificates.get(SHOP.key).ca.startswith("other.test#")
 
 
+@pytest.mark.exhaustive
 async def test_refused_certificates_do_not_use_up_the_limits_of_the_ca(autojump_clock):
     async with open_renewing(ca=FaultyCa()) as renewing:
         harness = renewing.harness

@@ -111,6 +111,7 @@ async def test_joining_caller_does_not_wait_during_ca_retry_after(autojump_clock
         assert trio.current_time() - before == 600
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("validating", [0, 215, None])
 async def test_an_order_under_way_goes_on_under_the_next_leader(
     autojump_clock: MockClock, validating: float | None
@@ -328,6 +329,7 @@ async def test_caller_joining_while_the_certificate_is_stored_gets_the_storage_e
         assert (await harness.certificates.get(EXAMPLE)).certificate.id == EXAMPLE
 
 
+@pytest.mark.exhaustive
 async def test_slow_ca_neither_fails_a_renewal_nor_blocks_others(autojump_clock: MockClock) -> None:
     ca = FakeCa(today=NOW)
     async with (
@@ -350,6 +352,7 @@ async def test_slow_ca_neither_fails_a_renewal_nor_blocks_others(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("left", "max_wait"), [(None, 14), (10, 5), (0.1, 1)])  # days
 async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
     autojump_clock: MockClock, left: float | None, max_wait: float

@@ -26,6 +26,8 @@ from tests.unit.server.services.harness import ALICE
 from tests.unit.server.services.orders.fallback_ca import failing
 from tests.unit.server.services.orders.faulty_ca import ROOT, SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
 
+pytestmark = pytest.mark.exhaustive
+
 NAMES = ("example.com", "www.example.com")
 CSR = csr_for(*NAMES, key=LEAF_KEY)
 FAULTS = (

@@ -173,6 +173,7 @@ def move_window_into_past(renewing: Renewing, stored: StoredCertificate) -> None
     renewing.renewals.request_ari_refresh([stored.certificate])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("crl_lag", [0, 2 * HOUR])
 @pytest.mark.parametrize("case", ["just renewed", "replaced first", "reused key", "own key", "own key, just renewed"])
 async def test_past_window_leads_to_the_revocation_in_the_crl(

@@ -6,6 +6,7 @@ from datetime import timedelta
 from functools import partial
 from random import Random
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -45,6 +46,7 @@ async def run_dispatcher(renewing: Renewing, notifications: list[Notification]) 
         await trio.sleep(30)
 
 
+@pytest.mark.exhaustive
 async def test_moving_500_windows_causes_one_notification_within_15_minutes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -84,6 +86,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
                 assert len(notifications) == 1
 
 
+@pytest.mark.exhaustive
 async def test_half_a_year_of_ordinary_renewals_causes_no_notification(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing(ari=True) as renewing, trio.open_nursery() as nursery:
         harness, ca = renewing.harness, renewing.ca

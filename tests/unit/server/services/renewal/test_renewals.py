@@ -107,6 +107,7 @@ async def test_unexpected_exception_does_not_stop_later_renewals(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(hours=160)
@@ -119,6 +120,7 @@ async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clo
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("minutes", [30, 60])
 async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes(
     autojump_clock: trio.abc.Clock, minutes: int
@@ -143,6 +145,7 @@ async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.own_end = NOW + timedelta(days=30)

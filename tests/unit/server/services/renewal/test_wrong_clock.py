@@ -46,6 +46,7 @@ async def running(**options: Any) -> AsyncIterator[Renewing]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ahead", [YEAR, timedelta(days=75), -YEAR])
 async def test_failure_during_clock_error_is_cleared_and_renewal_runs_when_due(
     ahead: timedelta, autojump_clock: trio.abc.Clock

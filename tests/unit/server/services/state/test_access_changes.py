@@ -92,6 +92,7 @@ async def create_old_tokens(harness: Harness, count: int):
     return created
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("log", ["kept", "denied", "not in the format yet", "damaged"])
 async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_clock):
     storage = ObservedStorage()

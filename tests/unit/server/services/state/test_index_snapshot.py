@@ -34,6 +34,8 @@ from tests.unit.server.services.harness import (
 from tests.unit.server.services.leader.preloader import preload
 from tests.unit.server.services.state.snapshots import FOLDER, IDENTITY, Dying, identify, leading, storage_with_snapshot
 
+pytestmark = pytest.mark.exhaustive
+
 HEAD = f"{FOLDER}/head"
 
 

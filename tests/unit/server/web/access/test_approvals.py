@@ -41,6 +41,7 @@ def issued_names(api):
     return [name.value for certificate in api.harness.state.certificates.records() for name in certificate.identifiers]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_is_issued_once_it_is_approved():
     async with member() as site, audited(site.api):
         api, shop = site.api, site.browser

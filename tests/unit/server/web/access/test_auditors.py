@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import attrs
+import pytest
 
 from acme_manager.common.config.model import ApiKey
 from acme_manager.domain.access.team import Team
@@ -15,6 +16,8 @@ from tests.unit.server.web.access.isolation import SECRETS, snapshot
 from tests.unit.server.web.browser import Browser, administrator
 from tests.unit.server.web.marked_data import BOB, find_marker_words, open_planted
 from tests.unit.server.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
+
+pytestmark = pytest.mark.exhaustive
 
 KEY = {"X-API-Key": "looks"}
 FORMS = {

@@ -89,6 +89,7 @@ async def test_cookie_works_when_proxy_and_server_differ_in_tls(
         assert ["Secure" in cookie for cookie in page.headers.getlist("Set-Cookie")] == restricted
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sent", ["Basic dXNlcjpwYXNz", "Digest username=x", "Negotiate YII="])
 async def test_proxy_basic_auth_does_not_end_session(sent: str) -> None:
     async with open_api() as api:

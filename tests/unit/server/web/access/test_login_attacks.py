@@ -6,6 +6,7 @@ import re
 from urllib.parse import unquote, urlencode
 
 import httpx
+import pytest
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.token import Scope
@@ -125,6 +126,7 @@ ODD = (
 )  # fmt: skip
 
 
+@pytest.mark.exhaustive
 async def test_login_response_is_delivered_for_any_redirect_target() -> None:
     """Uses a real connection, which an invalid header would abort."""
     async with open_server() as server:
@@ -170,6 +172,7 @@ async def test_download_file_names_are_sanitized() -> None:
         assert taken
 
 
+@pytest.mark.exhaustive
 async def test_attempts_are_counted_by_source_and_locked_out_by_peer() -> None:
     async with open_api() as api:
         browser = Browser(api)

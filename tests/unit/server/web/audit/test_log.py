@@ -146,6 +146,7 @@ async def test_owners_see_their_entries_and_anonymous_users_none() -> None:
         assert (await Browser(api).json("audit")).status == 401
 
 
+@pytest.mark.exhaustive
 async def test_older_entries_are_paginated() -> None:
     async with open_api() as api, audited(api):
         for number in range(60):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 
 import attrs
+import pytest
 
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
@@ -187,6 +188,7 @@ async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
             assert (version.deleted, version.destroyed) == (not revoked, bool(revoked))
 
 
+@pytest.mark.exhaustive
 async def test_changes_require_ownership_scope_and_csrf_token() -> None:
     async with open_with_certificate() as (api, first):
         alice, bob = await owner(api), await owner(api, username="bob")

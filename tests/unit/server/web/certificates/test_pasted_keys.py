@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 
+import pytest
 import structlog.testing
 import trio.testing
 
@@ -34,6 +35,7 @@ CHECKS = {
 }
 
 
+@pytest.mark.exhaustive
 async def test_every_form_field_rejects_private_keys() -> None:
     async with open_planted() as api:
         admin = await administrator(api)

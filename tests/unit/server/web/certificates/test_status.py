@@ -159,6 +159,7 @@ async def test_banner_states_the_expiry_the_cause_and_who_can_fix_it_once(tmp_pa
         assert banner.text.count("An administrator") == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("remaining_days", [30, 390])
 @pytest.mark.parametrize("cause", ["credentials", "timeout"])
 async def test_renewal_of_an_exposed_key_is_offered_only_while_it_can_work(

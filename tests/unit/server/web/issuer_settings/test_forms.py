@@ -6,6 +6,7 @@ from unittest import mock
 from urllib.parse import urlencode
 
 import attrs
+import pytest
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.audit.search import AuditSearchCriteria
@@ -127,6 +128,7 @@ async def test_entries_in_the_file_are_read_only() -> None:
             assert (page.status, "config.yml" in page.text) == (409, True)
 
 
+@pytest.mark.exhaustive
 async def test_pages_work_without_any_issuer() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -66,6 +66,7 @@ CAUSES = {
 }
 
 
+@pytest.mark.exhaustive
 async def test_every_request_failure_shows_remedy_until_request_succeeds() -> None:
     broken: list[Exception] = []
 
@@ -120,6 +121,7 @@ SPECIFIC_CAUSES = {
 }
 
 
+@pytest.mark.exhaustive
 async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
     raised = []
 
@@ -322,6 +324,7 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
             node.figures = {}
 
 
+@pytest.mark.exhaustive
 async def test_every_node_alert_shows_remedy_until_fixed() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:

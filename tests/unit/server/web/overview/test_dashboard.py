@@ -323,6 +323,7 @@ async def test_alerts_are_ordered_by_user_impact() -> None:
         )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_node_alerts_have_plain_descriptions() -> None:
     async with open_api_with_problems() as api:
@@ -382,6 +383,7 @@ async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None
         assert text[1:] in alerts["This node can't use the cluster's storage"].text
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_running_work_and_ca_capacity() -> None:
     async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
@@ -431,6 +433,7 @@ async def test_empty_overview_shows_first_steps() -> None:
         assert "Ask an administrator" in reader.id("overview-main").text
 
 
+@pytest.mark.exhaustive
 async def test_page_stays_small_in_worst_case_and_matches_json() -> None:
     async with open_api_with_problems(1000) as api:
         admin = await administrator(api)

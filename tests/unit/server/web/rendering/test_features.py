@@ -18,6 +18,8 @@ from tests.unit.server.services.harness import certificate_params
 from tests.unit.server.web.browser import Element, Page, administrator, owner
 from tests.unit.server.web.small_installation import fill_small_installation
 
+pytestmark = pytest.mark.exhaustive
+
 UNNEEDED_WORDS = re.compile(r"\b(owner|(?<!Microsoft )team|leader)(s|ship)?\b|\bdefault/", re.IGNORECASE)
 UNUSED_PAGES = ["operations", "approvals", "teams", "offboarding", "cluster"]
 PAGE_LINK = re.compile(r"[a-z0-9-]+(\?.*)?")

@@ -20,6 +20,7 @@ def section_tabs(page: Page) -> list[str]:
     return [link.text for tabs in page.root.all("nav", class_="section-tabs") for link in tabs.all("a")]
 
 
+@pytest.mark.exhaustive
 async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_they_can_see() -> None:
     async with open_api() as api:
         for name, username in (("a", "alice"), ("b", "alice"), ("c", "bob")):
