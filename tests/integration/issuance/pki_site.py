@@ -116,5 +116,4 @@ async def open_pki_site(folder):
         api = Api(harness=acme_server.harness, services=acme_server.harness.services, app=acme_server.http.app)
         site = PkiSite(bao=bao, acme_server=acme_server, api=api, make_issuer=make_issuer)
         site.configure("private")
-        with api.services.catalogue.certificates.watch_state():
-            yield site
+        yield site

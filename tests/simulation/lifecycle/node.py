@@ -91,5 +91,4 @@ async def open_node(
                 leading.make_periodic_loop(_INTERVAL, "storage picture", snapshot.update_if_worthwhile),
             ),
         )
-        with harness.services.catalogue.certificates.watch_state():
-            yield Node(seat=seat, harness=harness, reign=reign, registry=registry)
+        yield Node(seat=seat, harness=harness, reign=reign, registry=registry)

@@ -252,16 +252,8 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
         flags=Flags(cleanup=True, agent_packages=str(packages_folder)),
     ) as acme_server:
         services, scene = acme_server.harness.services, Scene(acme_test_server=acme_server)
-        with (
-            services.activity.changes.subscribed(),
-            services.hosts.reports.subscribed(),
-            services.activity.discovery.watch_shared_map(),
-            services.activity.signals.subscribed(),
-            services.catalogue.certificates.watch_state(),
-            mock.patch(
-                "acme_manager.server.dns.rate_limiter._TRANSIENT_CAUSE", None
-            ),  # no retries: there is no name server
-        ):
+        # No retries: there is no name server.
+        with mock.patch("acme_manager.server.dns.rate_limiter._TRANSIENT_CAUSE", None):
             _configure(services.settings)
             await _populate(scene)
             if given is not None:

@@ -69,17 +69,16 @@ async def open_site(*, serve=False):
     site = Site(FirstChoice())
     async with open_acme_test_server(serve=serve, storage=site.storage) as acme_site:
         await site.connect(acme_site)
-        with site.api.services.hosts.reports.subscribed():
-            async with audited(site.api):
-                await site.prepare()
-                await site.member_creates_token()
-                await site.register_account()
-                await site.member_creates_command()
-                await site.enroll_host()
-                await site.member_creates_command()
-                headers = bearer_headers(site.tokens[0].bearer)
-                await site.api.client.post("/api/v1/certificate/report", json={"host": "db1"}, headers=headers)
-                yield site
+        async with audited(site.api):
+            await site.prepare()
+            await site.member_creates_token()
+            await site.register_account()
+            await site.member_creates_command()
+            await site.enroll_host()
+            await site.member_creates_command()
+            headers = bearer_headers(site.tokens[0].bearer)
+            await site.api.client.post("/api/v1/certificate/report", json={"host": "db1"}, headers=headers)
+            yield site
 
 
 async def can_download(site, bearer):

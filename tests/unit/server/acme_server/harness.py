@@ -20,7 +20,7 @@ from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.server.acme_server.server import AcmeServer
+from acme_manager.server.acme_server.server import AcmeServer, create_acme_server
 from acme_manager.server.http_server.app import ApiLimits
 from acme_manager.server.http_server.forwarding.forward import open_leader_forwarder
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
@@ -140,7 +140,7 @@ async def open_acme_test_server(
             name: ConfiguredIssuer(issuer_config, services.issuers.get(name)) for name, issuer_config in issuers.items()
         }
         services.issuers.replace_all({**configured, "test": ConfiguredIssuer(dns, opened.ca)})
-        acme = AcmeServer(services, opened.state, opened.storage, opened.acme_clients)
+        acme, _endpoint = create_acme_server(opened.base, services, opened.acme_clients)
         async with (
             open_leader_forwarder(services.cluster, ServerTlsManager(Flags())) as forwarder,
             trio.open_nursery() as nursery,

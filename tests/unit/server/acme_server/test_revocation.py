@@ -251,16 +251,13 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             "owner": "alice",
             "object": "alice/" + (record.get("name") or f"test/{WWW}"),
         }
-        with services.catalogue.certificates.watch_state():
-            (problem,) = (
-                await services.catalogue.certificates.build_overview(CertificateAccessFilter(owner="alice"))
-            ).problems
-            assert problem.condition.code is ConditionCode.REVOKED
-            assert problem.condition.advice.startswith(case.advice)
-            (alert,) = (
-                await compute_notified_alerts(services.alerts.collector, lambda owner: owner == "alice")
-            ).values()
-            assert alert.title == f"Revoked: {WWW}"
+        (problem,) = (
+            await services.catalogue.certificates.build_overview(CertificateAccessFilter(owner="alice"))
+        ).problems
+        assert problem.condition.code is ConditionCode.REVOKED
+        assert problem.condition.advice.startswith(case.advice)
+        (alert,) = (await compute_notified_alerts(services.alerts.collector, lambda owner: owner == "alice")).values()
+        assert alert.title == f"Revoked: {WWW}"
 
         # The same key gets no other certificate, and a new one ends the problem.
         if case.made == "client":

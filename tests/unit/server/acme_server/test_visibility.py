@@ -27,14 +27,13 @@ async def test_certificate_records_its_acme_client(
         services = server.harness.services
         account = client.account.rpartition("/")[2]
         catalogue = services.catalogue.certificates
-        with catalogue.watch_state():
-            for word in ("caddy", account):
-                (row,) = (await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(q=word))).rows
-            assert row.certificate.acme_client == "Caddy/2.6.2"
-            assert (await catalogue.build_crypto_inventory(ALL_CERTIFICATES)).clients == {"Caddy/2.6.2": 1}
-            assert (
-                await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(traits={"client": "Caddy/2.6.2"}))
-            ).total == 1
+        for word in ("caddy", account):
+            (row,) = (await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(q=word))).rows
+        assert row.certificate.acme_client == "Caddy/2.6.2"
+        assert (await catalogue.build_crypto_inventory(ALL_CERTIFICATES)).clients == {"Caddy/2.6.2": 1}
+        assert (
+            await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(traits={"client": "Caddy/2.6.2"}))
+        ).total == 1
         await services.activity.fetches.flush()
         (fetch,) = services.activity.fetches.latest_fetches(row.id)
         assert (fetch.by, fetch.program) == (f"ACME account {account}", "Caddy/2.6.2")
@@ -115,20 +114,19 @@ async def test_a_client_that_is_late_is_reported() -> None:
     async with open_acme_test_server(clock=clock) as server:
         await (await server.registered()).certificate("www.example.com")
         catalogue = server.harness.services.catalogue.certificates
-        with catalogue.watch_state():
-            ((_, certificate),) = server.harness.state.certificates.items()
-            entry = await catalogue.get_entry(certificate.id)
-            assert entry.plan is not None
-            assert entry.timeline is not None
-            assert await client_late_metric(server) == [0]
-            clock.at = max(entry.plan.end, entry.timeline.expiry - timedelta(days=30)) + timedelta(hours=23)
-            assert (await catalogue.get_entry(certificate.id)).condition.code is ConditionCode.DUE
-            assert await client_late_metric(server) == [0]
-            clock.at += timedelta(hours=1)
-            condition = (await catalogue.build_overview(ALL_CERTIFICATES)).problems[0].condition
-            assert condition.code is ConditionCode.LATE
-            assert "the ACME client has not renewed" in condition.sentence
-            assert await client_late_metric(server) == [1]
+        ((_, certificate),) = server.harness.state.certificates.items()
+        entry = await catalogue.get_entry(certificate.id)
+        assert entry.plan is not None
+        assert entry.timeline is not None
+        assert await client_late_metric(server) == [0]
+        clock.at = max(entry.plan.end, entry.timeline.expiry - timedelta(days=30)) + timedelta(hours=23)
+        assert (await catalogue.get_entry(certificate.id)).condition.code is ConditionCode.DUE
+        assert await client_late_metric(server) == [0]
+        clock.at += timedelta(hours=1)
+        condition = (await catalogue.build_overview(ALL_CERTIFICATES)).problems[0].condition
+        assert condition.code is ConditionCode.LATE
+        assert "the ACME client has not renewed" in condition.sentence
+        assert await client_late_metric(server) == [1]
 
 
 async def client_late_metric(server: AcmeTestServer) -> list[int]:

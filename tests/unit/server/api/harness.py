@@ -87,11 +87,4 @@ async def open_api(
             services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
         ) as forwarder:
             app = build_site(services, settings or ApiLimits(), forwarder)
-            with (
-                services.activity.changes.subscribed(),
-                services.hosts.reports.subscribed(),
-                services.activity.discovery.watch_shared_map(),
-                services.activity.signals.subscribed(),
-                services.catalogue.certificates.watch_state(),
-            ):
-                yield Api(harness=opened, services=services, app=app)
+            yield Api(harness=opened, services=services, app=app)

@@ -45,8 +45,7 @@ class Deployment:
         ) as harness:
             if content:
                 harness.state.loaded.set()
-            with harness.services.catalogue.certificates.watch_state():
-                yield harness
+            yield harness
 
     @asynccontextmanager
     async def open_leader(self, content: MapContent | None = None, *, workers: bool = True) -> AsyncIterator[Harness]:

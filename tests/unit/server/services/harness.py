@@ -285,16 +285,7 @@ async def open_harness(
     services = attrs.evolve(
         made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=fake_http01_probe)
     )
-    with (
-        state.subscribed(),
-        base.collections.subscribed(),
-        services.access.approvals.subscribed(),
-        services.limits.budgets.subscribed(),
-        services.activity.attempts.subscribed(),
-        services.activity.counters.subscribed(),
-        services.audit.subscribed(),
-        services.operations.progress_trackers.watch_state(),
-    ):
+    with base.tasks.subscribed():
         harness = Harness(
             base=base,
             acme_clients=acme_clients,

@@ -276,31 +276,30 @@ async def test_cli_renames_and_undoes_without_an_order():
 @pytest.mark.exhaustive
 async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
     async with open_site() as site, audited(site.api):
-        with site.api.services.catalogue.certificates.watch_state():
-            await site.request("cli", DOMAIN)
-            undo = (await site.run(f"certificate pause {DOMAIN}")).partition("run: acme-manager ")[2]
-            resources = tmp_path / "resources.yml"
-            resources.write_text(f"version: 1\ncertificates: [{{domain: {DOMAIN}, issuer: test, days: 60}}]")
-            await site.run(f"apply -f {resources} --yes")
-            assert site.find().days == 60
-            await site.run(f"certificate rename {DOMAIN} web")
-            await site.run("certificate rename web --no-name")
-            for line in ("certificate list --status paused", f"certificate show {DOMAIN}"):
-                assert "Renewal paused" in await site.run(line)
-            browser = await administrator(site.api)
-            for address in ("", "certificates", EDIT_PAGE.replace("-update", "")):
-                page = await browser.get(address)
-                assert "Renewal paused" in page.text
-                assert "Not planned" not in page.text
-            page = await browser.follow(await browser.submit(page.form("certificate-resume")))
-            assert not site.find().renewal_paused
-            await browser.submit(page.form("certificate-pause"))
-            assert site.find().renewal_paused
-            await site.run(undo)
-            assert not site.find().renewal_paused
-            for action in ("certificate.pause", "certificate.resume"):
-                entries = site.api.harness.audit.recent_entries_for_action(action)
-                assert [entry.object for entry in entries] == [site.find().key] * 2
+        await site.request("cli", DOMAIN)
+        undo = (await site.run(f"certificate pause {DOMAIN}")).partition("run: acme-manager ")[2]
+        resources = tmp_path / "resources.yml"
+        resources.write_text(f"version: 1\ncertificates: [{{domain: {DOMAIN}, issuer: test, days: 60}}]")
+        await site.run(f"apply -f {resources} --yes")
+        assert site.find().days == 60
+        await site.run(f"certificate rename {DOMAIN} web")
+        await site.run("certificate rename web --no-name")
+        for line in ("certificate list --status paused", f"certificate show {DOMAIN}"):
+            assert "Renewal paused" in await site.run(line)
+        browser = await administrator(site.api)
+        for address in ("", "certificates", EDIT_PAGE.replace("-update", "")):
+            page = await browser.get(address)
+            assert "Renewal paused" in page.text
+            assert "Not planned" not in page.text
+        page = await browser.follow(await browser.submit(page.form("certificate-resume")))
+        assert not site.find().renewal_paused
+        await browser.submit(page.form("certificate-pause"))
+        assert site.find().renewal_paused
+        await site.run(undo)
+        assert not site.find().renewal_paused
+        for action in ("certificate.pause", "certificate.resume"):
+            entries = site.api.harness.audit.recent_entries_for_action(action)
+            assert [entry.object for entry in entries] == [site.find().key] * 2
 
 
 @pytest.mark.exhaustive

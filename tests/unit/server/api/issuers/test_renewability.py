@@ -239,23 +239,22 @@ async def test_failed_dns_credentials_put_the_certificates_of_their_zone_at_risk
         return [certificate["name"] for certificate in page]
 
     async with open_api_with_dns() as api:
-        with api.services.catalogue.certificates.watch_state():
-            await request_wildcard(api)
-            await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", domain="*.example.org"))
-            statuses = api.services.issuer_settings.dns_status
-            credentials = api.services.settings.config.dns_credentials
-            record = SimpleNamespace(credentials="zone", domain="www.example.com")
-            statuses.record_order(credentials, record, DnsFailed("timeout", cause="propagation"))
-            assert await list_blocked_names() == []
-            if source == "test":
-                statuses.record_test(credentials["zone"], "example.com", "bad key")
-            else:
-                statuses.record_order(credentials, record, DnsFailed("bad key", cause="credentials"))
-            statuses.record_order(credentials, record, DnsFailed("timeout", cause="unavailable"))
-            assert await list_blocked_names() == ["web"]
-            assert build_runbook_link("failed DNS credentials") in str(await send(api, "GET /alerts", 200))
-            statuses.record_test(credentials["zone"], "example.com", "")
-            assert await list_blocked_names() == []
+        await request_wildcard(api)
+        await api.harness.certificates.request(ALICE, certificate_params(issuer="ca", domain="*.example.org"))
+        statuses = api.services.issuer_settings.dns_status
+        credentials = api.services.settings.config.dns_credentials
+        record = SimpleNamespace(credentials="zone", domain="www.example.com")
+        statuses.record_order(credentials, record, DnsFailed("timeout", cause="propagation"))
+        assert await list_blocked_names() == []
+        if source == "test":
+            statuses.record_test(credentials["zone"], "example.com", "bad key")
+        else:
+            statuses.record_order(credentials, record, DnsFailed("bad key", cause="credentials"))
+        statuses.record_order(credentials, record, DnsFailed("timeout", cause="unavailable"))
+        assert await list_blocked_names() == ["web"]
+        assert build_runbook_link("failed DNS credentials") in str(await send(api, "GET /alerts", 200))
+        statuses.record_test(credentials["zone"], "example.com", "")
+        assert await list_blocked_names() == []
 
 
 async def test_preview_names_the_certificates_that_a_new_directory_will_renew():

@@ -93,12 +93,8 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
             (caller.owner, caller.program) for caller in api.harness.services.activity.plain_http.recent_callers()
         ] == [("alice", "acme-manager-client/0.1")]
         assert "The server still accepts requests without TLS" in await get_alert_titles(api.harness)
-        with (
-            api.harness.services.catalogue.certificates.watch_state(),
-            api.harness.services.hosts.reports.subscribed(),
-        ):
-            needs = api.harness.services.alerts.collector
-            assert await compute_notified_alerts(needs, None) == {}, "people are at it"
+        needs = api.harness.services.alerts.collector
+        assert await compute_notified_alerts(needs, None) == {}, "people are at it"
 
 
 async def test_login_page_explains_browser_certificate_warning() -> None:

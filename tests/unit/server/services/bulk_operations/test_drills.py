@@ -60,24 +60,20 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
     The last goes offline after its first report.
     """
     async with open_operating(**options) as operating, trio.open_nursery() as nursery:
-        harness = operating.renewing.harness
-        with harness.services.hosts.reports.subscribed():
-            made = await operating.make(HOSTS)
-            for certificate in made:
-                send_report(operating, certificate, f"web-{certificate.domain[0]}")
+        made = await operating.make(HOSTS)
+        for certificate in made:
+            send_report(operating, certificate, f"web-{certificate.domain[0]}")
 
-            async def follow(domain: str) -> None:
-                for _ in range(9):
-                    await trio.sleep(10 * (int(domain[0]) + 1))
-                    present = next(
-                        certificate for certificate in operating.certificates if certificate.domain == domain
-                    )
-                    send_report(operating, present, f"web-{domain[0]}")
+        async def follow(domain: str) -> None:
+            for _ in range(9):
+                await trio.sleep(10 * (int(domain[0]) + 1))
+                present = next(certificate for certificate in operating.certificates if certificate.domain == domain)
+                send_report(operating, present, f"web-{domain[0]}")
 
-            for certificate in made[:-1]:
-                nursery.start_soon(follow, certificate.domain)
-            yield operating
-            nursery.cancel_scope.cancel()
+        for certificate in made[:-1]:
+            nursery.start_soon(follow, certificate.domain)
+        yield operating
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.exhaustive

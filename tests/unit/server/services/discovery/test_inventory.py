@@ -48,8 +48,7 @@ async def seeing(
 ) -> AsyncIterator[tuple[Harness, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
     async with open_harness(storage, clock=clock, **harness) as opened:
-        with opened.services.activity.discovery.watch_shared_map():
-            yield opened, opened.services.activity.discovery, clock
+        yield opened, opened.services.activity.discovery, clock
 
 
 async def states(
@@ -173,11 +172,10 @@ async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (harness, seen, _):
         for host, leaf in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
             await seen.record_submission("alice", build_report(f"agent on {host}", (leaf, f"{host}:443")))
-        with harness.services.hosts.reports.subscribed():
-            harness.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1"))
-            await harness.services.hosts.changes.remove_hosts(
-                harness.services.hosts.reports.reports_of_host("alice", "web1")
-            )
+        harness.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
+        await harness.services.activity.host_records.remove_hosts(
+            harness.services.activity.reports.reports_of_host("alice", "web1")
+        )
         assert [*await states(seen)] == ["b"]
 
 
@@ -251,35 +249,34 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
                 if "discovered" in alert.title
             ]
 
-        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
-            assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
-            clock.at += timedelta(days=1)
-            assert await titles() == []
-            clock.at += timedelta(days=55)
-            await seen.record_submission(
-                "", build_report("nmap", *((make_certificate(name, name), f"{name}:443") for name in names))
-            )
-            assert await titles() == ["4 discovered certificates will expire soon"]
-            more = make_certificate("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
-            # It was replaced by one with more names.
-            await seen.record_submission("", build_report("nmap", (more, "a.example.com:443")))
-            assert await titles() == ["3 discovered certificates will expire soon"]
-            alone, successor = (
-                make_certificate("d.example.com", "d.example.com"),
-                make_certificate("d.example.com", "d.example.com", ends=LATER),
-            )
-            await seen.record_submission("", build_report("files", (alone, "")))
-            assert await titles() == ["4 discovered certificates will expire soon"]
-            await seen.record_submission("", build_report("files", (successor, "")))
-            assert await titles() == ["3 discovered certificates will expire soon"]
-            scanned = clock.at
-            clock.at += timedelta(days=1)  # they may have been renewed since
-            [ending] = [
-                alert for alert in (await compute_notified_alerts(alerts, None)).values() if "discovered" in alert.title
-            ]
-            assert f"Found by nmap on {scanned:%-d %b}: " in ending.detail
-            clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody
-            assert await titles() == ["3 discovered certificates expired but still being served"]
+        assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
+        clock.at += timedelta(days=1)
+        assert await titles() == []
+        clock.at += timedelta(days=55)
+        await seen.record_submission(
+            "", build_report("nmap", *((make_certificate(name, name), f"{name}:443") for name in names))
+        )
+        assert await titles() == ["4 discovered certificates will expire soon"]
+        more = make_certificate("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
+        # It was replaced by one with more names.
+        await seen.record_submission("", build_report("nmap", (more, "a.example.com:443")))
+        assert await titles() == ["3 discovered certificates will expire soon"]
+        alone, successor = (
+            make_certificate("d.example.com", "d.example.com"),
+            make_certificate("d.example.com", "d.example.com", ends=LATER),
+        )
+        await seen.record_submission("", build_report("files", (alone, "")))
+        assert await titles() == ["4 discovered certificates will expire soon"]
+        await seen.record_submission("", build_report("files", (successor, "")))
+        assert await titles() == ["3 discovered certificates will expire soon"]
+        scanned = clock.at
+        clock.at += timedelta(days=1)  # they may have been renewed since
+        [ending] = [
+            alert for alert in (await compute_notified_alerts(alerts, None)).values() if "discovered" in alert.title
+        ]
+        assert f"Found by nmap on {scanned:%-d %b}: " in ending.detail
+        clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody
+        assert await titles() == ["3 discovered certificates expired but still being served"]
 
 
 async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -> None:

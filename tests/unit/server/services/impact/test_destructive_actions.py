@@ -250,10 +250,9 @@ async def open_installation(seed):
         use_memory_dns(deps)
         test_issuer = ConfiguredIssuer(deps.context.settings.issuers["test"], server.harness.ca)  # with HTTP-01
         deps.issuers.replace_all({"test": test_issuer})
-        with server.harness.services.hosts.reports.subscribed():
-            site = Installation(server, random.Random(seed))
-            await site.populate()
-            yield site
+        site = Installation(server, random.Random(seed))
+        await site.populate()
+        yield site
 
 
 async def finish_bulk_revocations(harness):

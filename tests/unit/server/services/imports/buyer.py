@@ -57,5 +57,4 @@ class Buyer:
 @asynccontextmanager
 async def open_buyer(**options):
     async with open_api(clock=MovableClock(), **options) as api:
-        with api.services.catalogue.certificates.watch_state():
-            yield Buyer(api, api.token())
+        yield Buyer(api, api.token())

@@ -56,8 +56,7 @@ async def scene(**receiver: Any) -> AsyncIterator[Scene]:
         async with open_harness(
             common=CommonConfig(notifications=(receiver_config,)), clock=clock, cluster=Ring()
         ) as harness:
-            with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
-                yield Scene(harness=harness, box=box, clock=clock)
+            yield Scene(harness=harness, box=box, clock=clock)
 
 
 class Ring(SingleNode):

@@ -87,21 +87,20 @@ async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypa
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
     async with open_harness(clock=clock) as harness:
-        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
-            issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
-            for fingerprint, titles in (
-                ("before", ["web-1 serves an old certificate"]),
-                (issued.fingerprint, ["Resolved: web-1 serves an old certificate"]),
-            ):
-                has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
-                for _ in range(6):
-                    clock.at += timedelta(hours=1)
-                    harness.services.hosts.reports.accept_report(
-                        "alice", AgentHostReport(host="web-1", certificates=(has,))
-                    )
-                    await make_dispatcher(harness, noted.append).send_due_notifications()  # each time another one
-                assert [notification.title for notification in noted] == titles
-                noted.clear()
+        issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
+        for fingerprint, titles in (
+            ("before", ["web-1 serves an old certificate"]),
+            (issued.fingerprint, ["Resolved: web-1 serves an old certificate"]),
+        ):
+            has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
+            for _ in range(6):
+                clock.at += timedelta(hours=1)
+                harness.services.activity.reports.accept_report(
+                    "alice", AgentHostReport(host="web-1", certificates=(has,))
+                )
+                await make_dispatcher(harness, noted.append).send_due_notifications()  # each time another one
+            assert [notification.title for notification in noted] == titles
+            noted.clear()
 
 
 async def test_one_node_notifies_without_a_leader_and_next_leader_sends_the_resolution() -> None:

@@ -207,11 +207,10 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
                 await dispatcher.send_due_notifications()
             return [title for title, _ in box.posts]
 
-        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
-            assert await dispatch_after(2, expires_in_hours=27) == []
-            (title,) = await dispatch_after(3)  # within a day of the outage
-            assert "a.example" in title
-            assert await dispatch_after(3, expires_in_hours=100) == [title], "a warning again, but not resolved"
+        assert await dispatch_after(2, expires_in_hours=27) == []
+        (title,) = await dispatch_after(3)  # within a day of the outage
+        assert "a.example" in title
+        assert await dispatch_after(3, expires_in_hours=100) == [title], "a warning again, but not resolved"
 
 
 async def test_pause_needs_format_31_and_reaches_followers() -> None:
@@ -251,10 +250,9 @@ async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
                 await dispatcher.send_due_notifications()
             return [title for title, _ in box.posts]
 
-        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
-            assert await dispatch(paused=True, has_alert=True) == []
-            (title,) = await dispatch(paused=False, has_alert=True)
-            assert "a.example" in title
-            assert await dispatch(paused=True, has_alert=False) == []
-            assert not services.notifier.last, "every node forgets the last delivery, and with it a failure"
-            assert await dispatch(paused=False, has_alert=False) == []
+        assert await dispatch(paused=True, has_alert=True) == []
+        (title,) = await dispatch(paused=False, has_alert=True)
+        assert "a.example" in title
+        assert await dispatch(paused=True, has_alert=False) == []
+        assert not services.notifier.last, "every node forgets the last delivery, and with it a failure"
+        assert await dispatch(paused=False, has_alert=False) == []

@@ -196,14 +196,13 @@ async def yields_version(way, fault, issuer_type):
         ways = Ways(operating)
         for issuer in ("test", "second"):
             reconfigure(ways.harness, issuer, type=issuer_type, role="servers", fallback=())
-        with ways.services.hosts.reports.subscribed():
-            await ways.prepare(way)
-            before = ways.current.serial if ways.current else None
-            orders_before = len(ca.placed)
-            ways.inject(fault)
-            with suppress(AcmeManagerError):
-                await getattr(ways, way)()
-            await trio.sleep(20)
+        await ways.prepare(way)
+        before = ways.current.serial if ways.current else None
+        orders_before = len(ca.placed)
+        ways.inject(fault)
+        with suppress(AcmeManagerError):
+            await getattr(ways, way)()
+        await trio.sleep(20)
         if ways.current is not None and ways.current.serial != before:
             return True
         if fault in {"compromised key", "name in use", *CHOSEN_CA}:

@@ -537,10 +537,7 @@ async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation(
         ):
             certificate = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
             harness.state.certificates.put(certificate.id.key, certificate)
-            with (
-                harness.services.activity.attempts.subscribed(),
-                harness.services.activity.attempts.record_attempt(certificate.id, "renewal"),
-            ):
+            with harness.services.activity.attempts.record_attempt(certificate.id, "renewal"):
                 for step in steps:
                     harness.progress.publish_step(certificate.id, step)
         with capture_logs() as logs:

@@ -68,22 +68,21 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
             ca.windows[certificate.serial] = RenewalInfo(
                 start=now + timedelta(days=1), end=now + timedelta(days=2), ask_again=6 * HOUR
             )
-        with harness.services.catalogue.certificates.watch_state(), harness.services.hosts.reports.subscribed():
-            async with run_in_background(renewing.run, partial(run_dispatcher, renewing, notifications)):
-                await trio.sleep(15 * 60)
-                assert [notification.title for notification in notifications] == [
-                    "Issuer test asks for early renewal of many certificates"
-                ]
-                alert = (await compute_notified_alerts(harness.services.alerts.collector, None))["windows of test"]
-                assert (alert.link, alert.page) == (
-                    "Replace now",
-                    "operation-new?kind=replace&ari=on&issuers=test",
-                )
-                seen = track_active_alerts(NotificationState(), {alert.key: alert}, now.timestamp(), 900.0)
-                # All concurrent waiters get it.
-                assert list_due_notifications(seen, {alert.key: alert}, now.timestamp(), 900.0)
-                await trio.sleep(HOUR / 2)
-                assert len(notifications) == 1
+        async with run_in_background(renewing.run, partial(run_dispatcher, renewing, notifications)):
+            await trio.sleep(15 * 60)
+            assert [notification.title for notification in notifications] == [
+                "Issuer test asks for early renewal of many certificates"
+            ]
+            alert = (await compute_notified_alerts(harness.services.alerts.collector, None))["windows of test"]
+            assert (alert.link, alert.page) == (
+                "Replace now",
+                "operation-new?kind=replace&ari=on&issuers=test",
+            )
+            seen = track_active_alerts(NotificationState(), {alert.key: alert}, now.timestamp(), 900.0)
+            # All concurrent waiters get it.
+            assert list_due_notifications(seen, {alert.key: alert}, now.timestamp(), 900.0)
+            await trio.sleep(HOUR / 2)
+            assert len(notifications) == 1
 
 
 @pytest.mark.exhaustive

@@ -102,20 +102,19 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
 async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
     async with open_acme_test_server() as acme_site:
         services, state = acme_site.harness.services, acme_site.harness.state
-        with services.catalogue.certificates.watch_state(), services.hosts.reports.subscribed():
-            token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
-            client = acme_site.client()
-            await client.register(await acme_site.eab(token))
-            await client.certificate("www.example.com")
-            state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
-            alerts = await compute_notified_alerts(services.alerts.collector, None)
-            assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
-            api = Api(harness=acme_site.harness, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
-            admin = await administrator(api)
-            impact = (await admin.get(f"token-revoke?id={token.id}")).id("impact").text
-            assert "www.example.com" in impact
-            assert "can't renew until it registers again" in impact
-            assert "ACME clients" not in (await admin.get(f"token-revoke?id={unlimited.id}")).text
+        token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
+        client = acme_site.client()
+        await client.register(await acme_site.eab(token))
+        await client.certificate("www.example.com")
+        state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
+        alerts = await compute_notified_alerts(services.alerts.collector, None)
+        assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
+        api = Api(harness=acme_site.harness, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
+        admin = await administrator(api)
+        impact = (await admin.get(f"token-revoke?id={token.id}")).id("impact").text
+        assert "www.example.com" in impact
+        assert "can't renew until it registers again" in impact
+        assert "ACME clients" not in (await admin.get(f"token-revoke?id={unlimited.id}")).text
 
 
 async def test_only_latest_clients_are_listed_without_reading_storage(
@@ -144,23 +143,22 @@ async def test_acme_client_certificates_are_titled_by_domain() -> None:
             raise IssuanceFailed("no")
 
     async with open_acme_test_server(before=perhaps_refuse) as acme_site:
-        with acme_site.harness.services.catalogue.certificates.watch_state():
-            client = await acme_site.registered()
-            await client.certificate("www.example.com")
-            refused = True
-            _, order = await client.order("api.example.com")
-            await client.post(order["finalize"], {"csr": csr_for("api.example.com")})
-            api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)  # type: ignore[arg-type]
-            admin = await administrator(api)
-            pages = await admin.get(), await admin.get("certificates")
-            found = (link for page in pages for link in page.root.all("a") if link["href"].startswith("certificate?"))
-            links = {word: link["href"] for link in found for word in link.text.split() if "example.com" in word}
-            assert sorted(links) == ["api.example.com", "www.example.com"]
-            for domain, address in links.items():
-                page = await admin.get(address)
-                assert page.root.one("h1").text.split()[0] == domain
-                assert page.root.one("title").text.split()[0] == domain
-            listed = (await admin.get("certificates")).root.one("th", scope="row")
-            title, subtitle = listed.text.split()
-            assert title == "www.example.com"
-            assert f"name={subtitle}" in links[title]
+        client = await acme_site.registered()
+        await client.certificate("www.example.com")
+        refused = True
+        _, order = await client.order("api.example.com")
+        await client.post(order["finalize"], {"csr": csr_for("api.example.com")})
+        api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)  # type: ignore[arg-type]
+        admin = await administrator(api)
+        pages = await admin.get(), await admin.get("certificates")
+        found = (link for page in pages for link in page.root.all("a") if link["href"].startswith("certificate?"))
+        links = {word: link["href"] for link in found for word in link.text.split() if "example.com" in word}
+        assert sorted(links) == ["api.example.com", "www.example.com"]
+        for domain, address in links.items():
+            page = await admin.get(address)
+            assert page.root.one("h1").text.split()[0] == domain
+            assert page.root.one("title").text.split()[0] == domain
+        listed = (await admin.get("certificates")).root.one("th", scope="row")
+        title, subtitle = listed.text.split()
+        assert title == "www.example.com"
+        assert f"name={subtitle}" in links[title]

@@ -30,12 +30,11 @@ async def test_page_after_form_submission_waits_for_replication(
         async def ask() -> None:
             pages.append(await browser.get(f"{WANTED}&said=requested"))
 
-        with api.services.activity.signals.subscribed():
-            nursery.start_soon(ask)
-            await trio.sleep(1)
-            assert pages == []
-            api.harness.cluster.put("attempt/alice/test/new.example", json.dumps(RUNNING).encode())
-            await trio.sleep(1)
+        nursery.start_soon(ask)
+        await trio.sleep(1)
+        assert pages == []
+        api.harness.cluster.put("attempt/alice/test/new.example", json.dumps(RUNNING).encode())
+        await trio.sleep(1)
         assert [page.status for page in pages] == [200]
 
 

@@ -181,9 +181,8 @@ async def test_report_includes_unreadable_and_discovered_certificates() -> None:
         assert gone is not None
         path = next(one for one in await api.harness.storage.list("certificates") if one.endswith("4.example"))
         await api.harness.storage.purge(path)
-        with sightings.watch_shared_map():
-            await sightings.record_submission("alice", build_report("nmap", (LEAF, "10.0.0.1:443")))
-            report, page = await witness.build_report(), await (await administrator(api)).get("readiness")
+        await sightings.record_submission("alice", build_report("nmap", (LEAF, "10.0.0.1:443")))
+        report, page = await witness.build_report(), await (await administrator(api)).get("readiness")
         assert (report.total, report.unread, sum(report.counts["key"].values())) == (5, 1, 4)
         assert report.elsewhere == {"unknown": 1}
         assert "1 certificate could not be read yet" in page.said

@@ -37,13 +37,12 @@ async def test_deleted_certificate_is_kept_while_a_host_reports_it():
         installed = InstalledCertificate(
             issuer="test", domain="example.com", fingerprint=stored.certificate.fingerprint
         )
-        with harness.services.hosts.reports.subscribed():
-            for certificates, destroyed in (((installed,), []), ((), [1])):
-                harness.services.hosts.reports.accept_report(
-                    "alice", AgentHostReport(host="web", certificates=certificates)
-                )
-                await cleaning.cleanup.run_once()
-                assert await cleaning.destroyed(PATH) == destroyed
+        for certificates, destroyed in (((installed,), []), ((), [1])):
+            harness.services.activity.reports.accept_report(
+                "alice", AgentHostReport(host="web", certificates=certificates)
+            )
+            await cleaning.cleanup.run_once()
+            assert await cleaning.destroyed(PATH) == destroyed
 
 
 async def test_certificate_that_is_restored_after_the_scan_is_not_destroyed(monkeypatch):
