@@ -71,7 +71,7 @@ def main() -> int:
     print(f"{len(drawn) - len(run.missed)} of {len(drawn)} were noticed.")
     if run.missed:
         print(
-            f"Write laws for the others, or accept in {ACCEPTED.relative_to(ROOT)}, with a reason, what harms nobody:"
+            f"Write tests for the others, or accept in {ACCEPTED.relative_to(ROOT)}, with a reason, what harms nobody:"
         )
     for fault in run.missed:
         print(fault.name)

@@ -11,7 +11,7 @@ from acme_manager.domain.renewal.calendar import parse_renewal_calendar
 
 
 def examples(times: float) -> settings:
-    """More of them than other laws have, or fewer."""
+    """Return settings with more or fewer examples than other property tests have."""
     return settings(max_examples=round(times * settings.default.max_examples))
 
 

@@ -207,7 +207,7 @@ def test_a_plan_that_was_carried_out_leaves_nothing_to_do(situation: PlanInput) 
 
 
 def _carried_out(situation: PlanInput) -> PlanInput:
-    """The world after a run in which everything went well."""
+    """Return the state after a successful run."""
     for step in plan_steps(situation):
         situation = _after(situation, step)
     return situation

@@ -270,7 +270,7 @@ def test_any_partition_heals_automatically(seed: int, size: int, data: st.DataOb
 
 
 def test_generated_messages_reach_every_rule() -> None:
-    """A law that is never put to the test holds, and means nothing."""
+    """An invariant holds trivially if no generated case exercises it."""
     seen: set[type] = set()
     statuses: set[MemberStatus] = set()
 

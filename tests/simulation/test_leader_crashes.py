@@ -90,7 +90,7 @@ async def revoke_with_its_key(harness: Harness) -> None:
 
 
 @attrs.frozen(kw_only=True)
-class Errand:
+class Scenario:
     """A client's request, which is repeated after the leader's death. `there`: whether a certificate existed before."""
 
     ask: Callable[[Harness], Awaitable[object]]
@@ -98,32 +98,32 @@ class Errand:
     csrs: int  # that the CA gets in all, however often its leader dies
     revoked: int = 0  # certificates
     ends: bool = False  # whether that is the present one
-    habits: CaQuirks = attrs.field(factory=CaQuirks)
+    quirks: CaQuirks = attrs.field(factory=CaQuirks)
     max_default_deaths: int = 42  # without --long
 
 
-ERRANDS: Mapping[str, Errand] = {
-    "new": Errand(ask=lambda harness: harness.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
-    "new at a slow CA": Errand(
+SCENARIOS: Mapping[str, Scenario] = {
+    "new": Scenario(ask=lambda harness: harness.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
+    "new at a slow CA": Scenario(
         ask=lambda harness: harness.certificates.request(ALICE, certificate_params()),
         there=False,
         csrs=1,
-        habits=CaQuirks(validating=300, processing=600),
+        quirks=CaQuirks(validating=300, processing=600),
         max_default_deaths=14,  # polling a slow CA has hundreds of similar instants
     ),
-    "update that revokes": Errand(
+    "update that revokes": Scenario(
         ask=lambda harness: harness.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True)),
         csrs=2,
         revoked=1,
     ),
-    "deletion that revokes": Errand(
+    "deletion that revokes": Scenario(
         ask=lambda harness: harness.removal.delete(EXAMPLE, revoke=True), csrs=1, revoked=1, ends=True
     ),
-    "revocation with its key": Errand(ask=revoke_with_its_key, csrs=1, revoked=1, ends=True),
+    "revocation with its key": Scenario(ask=revoke_with_its_key, csrs=1, revoked=1, ends=True),
 }
 
 
-async def check_audit_log(harness: Harness, errand: Errand, ca: Ca) -> None:
+async def check_audit_log(harness: Harness, scenario: Scenario, ca: Ca) -> None:
     """Check that each certificate that the CA has issued or revoked has one entry, which names the requester."""
     async with run_in_background(partial(harness.audit, 1)):
         await trio.sleep(10)
@@ -131,7 +131,7 @@ async def check_audit_log(harness: Harness, errand: Errand, ca: Ca) -> None:
         await trio.sleep(10)
     entries = (await harness.audit.search(AuditSearchCriteria(), limit=100)).entries
     issued = [entry.serial for entry in entries if entry.action == "certificate.issue"]
-    assert len(issued) == len(set(issued)) == errand.csrs
+    assert len(issued) == len(set(issued)) == scenario.csrs
     leaves = {
         x509.load_der_x509_certificate(urlsafe_b64decode(request["certificate"] + "==")) for request in ca.revoked
     }
@@ -140,8 +140,8 @@ async def check_audit_log(harness: Harness, errand: Errand, ca: Ca) -> None:
     assert {entry.actor for entry in entries} == {ANNA.actor}
 
 
-async def live(errand: Errand, fatal: int, *, others: bool) -> int:
-    """Run an errand on a leader that dies at an instant, and see what its successor makes of that.
+async def live(scenario: Scenario, fatal: int, *, others: bool) -> int:
+    """Run a scenario on a leader that dies at an instant, and see what its successor makes of that.
 
     Returns how many instants there were.
     """
@@ -150,10 +150,10 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
         open_test_issuer(ca, storage=account) as issuer,
         open_harness(storage, ca=issuer, cluster=cluster) as harness,
     ):  # type: ignore[arg-type]
-        if errand.there:
+        if scenario.there:
             with acting_for(ANNA):
                 await harness.certificates.request(ALICE, certificate_params())
-        ca.habits = errand.habits
+        ca.quirks = scenario.quirks
         ca.death = storage.death = death = Death(fatal)
         async with trio.open_nursery() as nursery:
 
@@ -162,7 +162,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
                     while True:
                         with suppress(OrderInProgress):
                             with acting_for(ANNA):
-                                await errand.ask(harness)
+                                await scenario.ask(harness)
                             break
                         await trio.sleep(60)
                 death.dead.set()
@@ -182,33 +182,33 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
         await harness.removal.finish_pending_revocations()
         await trio.sleep(HOUR)
         present = harness.state.certificates.get(EXAMPLE.key)
-        if errand.ends and present is not None:
+        if scenario.ends and present is not None:
             assert not ca.revoked or present.revoked_at, "it was revoked, and is still served"
         with acting_for(ANNA), suppress(CertificateExists, CertificateNotFound, OrderInProgress):
-            await errand.ask(harness)
+            await scenario.ask(harness)
         await trio.sleep(HOUR)
-        if errand is ERRANDS["revocation with its key"]:
+        if scenario is SCENARIOS["revocation with its key"]:
             assert harness.certificates.get_metadata(EXAMPLE).revoked_at
         left = [*cluster.items("challenge/")]
         for folder in ("orders", "deletions", "revocations"):
             left += await storage.list(f"certificates/.acme-manager/{folder}")
         assert left == []
-        assert ca.count("finalize") == errand.csrs
-        assert len({revocation["certificate"] for revocation in ca.revoked}) == errand.revoked
-        await check_audit_log(harness, errand, ca)
+        assert ca.count("finalize") == scenario.csrs
+        assert len({revocation["certificate"] for revocation in ca.revoked}) == scenario.revoked
+        await check_audit_log(harness, scenario, ca)
     return death.at
 
 
 @pytest.mark.parametrize("others", [False, True])
-@pytest.mark.parametrize("scenario_name", ERRANDS)
+@pytest.mark.parametrize("scenario_name", SCENARIOS)
 def test_started_work_is_finished_whenever_the_leader_dies(
     scenario_name: str, others: bool, pytestconfig: pytest.Config
 ) -> None:
     def run(fatal: int) -> int:
-        return trio.run(lambda: live(ERRANDS[scenario_name], fatal, others=others), clock=virtual_clock())
+        return trio.run(lambda: live(SCENARIOS[scenario_name], fatal, others=others), clock=virtual_clock())
 
     instants = run(-1)
-    step = 1 if pytestconfig.getoption("--long") else math.ceil(instants / ERRANDS[scenario_name].max_default_deaths)
+    step = 1 if pytestconfig.getoption("--long") else math.ceil(instants / SCENARIOS[scenario_name].max_default_deaths)
     for fatal in range(1, instants + 1, step):
         try:
             run(fatal)

@@ -77,7 +77,7 @@ class ClientCertificate:
 
 @attrs.frozen(kw_only=True)
 class MutualTls:
-    """The running parts. `agent` belongs to the host that verifies clients, and has run once.
+    """The running programs. `agent` belongs to the host that verifies clients, and has run once.
 
     `api` sends a token with all scopes. Exactly one of `bao` and `cluster` is set.
     """
@@ -155,7 +155,7 @@ class MutualTls:
 
 @asynccontextmanager
 async def mutual_tls(folder: Path, *, embedded: bool = False, **node_options: Any) -> AsyncIterator[MutualTls]:
-    """Start all parts. `node_options` are those of `new_node`, for example `common` or `sections`."""
+    """Start all programs. `node_options` are those of `new_node`, for example `common` or `sections`."""
     async with AsyncExitStack() as stack:
         bao = None
         cluster = None

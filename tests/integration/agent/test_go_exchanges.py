@@ -122,9 +122,9 @@ def go_json(value: Any) -> bytes:
 
 
 @asynccontextmanager
-async def opened(**harness: Any) -> AsyncIterator[tuple[Server, GoClient]]:
+async def opened(**options: Any) -> AsyncIterator[tuple[Server, GoClient]]:
     """Start a node that has the agent's token hashed with SHA-1, as early Go versions stored it."""
-    async with open_server(**harness) as server:
+    async with open_server(**options) as server:
         token_hash = hashlib.sha1(SECRET.encode(), usedforsecurity=False).hexdigest()
         token = Token(id="agent", token_hash=token_hash, username="web", scope=COMBINABLE_SCOPES)
         server.api.harness.state.tokens.put(token.id, token)

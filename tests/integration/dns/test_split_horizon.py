@@ -60,7 +60,7 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
             DnsFailed, match=rf"not visible in DNS after 60 s: ns\.corp\.test \(127\.0\.0\.1:{outside.port}\)"
         ):
             async with solver.present([trace]):
-                pytest.fail("the world can't see it")
+                pytest.fail("the record is not in the public view")
 
         for zone, recurse in (
             (DnsZone(name="corp.test", servers=(inside.at,), timeout=60.0), False),

@@ -118,5 +118,5 @@ async def test_timeout_error_includes_the_providers_failure(site: Site, forward_
         DnsFailed, match=r"\(127\.0\.0\.2:\d+\) does not return the TXT record .*; plugin 'pdns' failed"
     ):
         async with solver.present(await solver.plan_records([WWW])):
-            pytest.fail("half of the world can't see it")
+            pytest.fail("only one provider serves the record")
     assert await site.txt_values() == [set(), set()]

@@ -12,7 +12,7 @@ import trio
 import yaml
 
 from tests.integration.site import case, eventually, nothing_left, open_site
-from tests.support import node as parts_node
+from tests.support import node as node_support
 from tests.support.faults import Hold
 from tests.support.fork_server import OurProgram
 from tests.support.node import Node
@@ -22,7 +22,7 @@ CERTIFICATE_REQUEST = {"issuer": "pebble", "domain": "www.example.test"}
 
 
 async def test_sigterm_finishes_requests_in_flight_and_exits_0(tmp_path: Path) -> None:
-    async with open_site(tmp_path, command=parts_node.COMMAND) as site, site.node.client() as client:
+    async with open_site(tmp_path, command=node_support.COMMAND) as site, site.node.client() as client:
         hold = Hold()
         site.to_ca.plan(hold, on="POST /finalize-order/")
         async with trio.open_nursery() as nursery:
@@ -66,7 +66,7 @@ async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
 async def test_idle_node_notifies_systemd_and_stops_promptly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         await systemd.bind(str(tmp_path / "notify"))
-        monkeypatch.setitem(parts_node._ENVIRONMENT, "NOTIFY_SOCKET", str(tmp_path / "notify"))
+        monkeypatch.setitem(node_support._ENVIRONMENT, "NOTIFY_SOCKET", str(tmp_path / "notify"))
 
         async def wait_for_notification(text: str) -> None:
             with trio.fail_after(WAIT_TIMEOUT_SECONDS):

@@ -29,11 +29,11 @@ _RECONCILE_INTERVAL_SECONDS = 7 * 86400.0
 
 @attrs.frozen(kw_only=True)
 class Node:
-    """The parts of a node that it needs as the leader."""
+    """A node that can become the leader."""
 
     seat: Seat
     harness: Harness
-    reign: LeaderTermRunner
+    run_term: LeaderTermRunner
     registry: CollectorRegistry
 
     @property
@@ -76,7 +76,7 @@ async def open_node(
         )
         snapshot, leading = harness.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
         renew = leading.make_periodic_loop(_INTERVAL, "renewal", renewals.run_once, renewals.wakeup)
-        reign = LeaderTermRunner(
+        run_term = LeaderTermRunner(
             cluster=seat,
             state=state,
             jobs=harness.jobs,
@@ -91,4 +91,4 @@ async def open_node(
                 leading.make_periodic_loop(_INTERVAL, "storage picture", snapshot.update_if_worthwhile),
             ),
         )
-        yield Node(seat=seat, harness=harness, reign=reign, registry=registry)
+        yield Node(seat=seat, harness=harness, run_term=run_term, registry=registry)

@@ -87,7 +87,7 @@ class _WithAWeekOff(_WithGoodCas):
         for term, length in enumerate((11 * DAY, timedelta(days=99)), 1):
             async with self._node(term) as node, trio.open_nursery() as nursery:
                 node.seat.leading, self._leader = True, node
-                nursery.start_soon(node.reign, term)
+                nursery.start_soon(node.run_term, term)
                 await trio.sleep(length.total_seconds())
                 node.seat.leading, self._leader = False, None
                 nursery.cancel_scope.cancel()

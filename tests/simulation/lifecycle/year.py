@@ -192,7 +192,7 @@ class _Year:
     async def _reign(self, node: Node, term: int, *, abrupt: bool) -> None:
         async with trio.open_nursery() as nursery:
             node.seat.leading, self._leader = True, node
-            nursery.start_soon(node.reign, term)
+            nursery.start_soon(node.run_term, term)
             await trio.sleep(_WEEK.total_seconds() * self._rng.uniform(0.8, 1.2))
             if abrupt:
                 attempted = self._book.attempted = trio.Event()

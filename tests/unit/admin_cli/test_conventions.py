@@ -25,7 +25,7 @@ from acme_manager.domain.times import parse_prometheus_duration
 from tests.support.admin_cli import run_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.admin_cli.cli import SHOP, list_commands, open_cli, work_in_empty_folder  # noqa: F401
-from tests.unit.server.access import harness as scenes
+from tests.unit.server.access import harness
 from tests.unit.server.access.harness import DOMAIN, HOST
 
 
@@ -132,11 +132,11 @@ async def test_time_out_of_range_is_a_usage_error():
 
 async def test_completion_offers_the_names_that_the_caller_can_see():
     async with open_cli() as cli:
-        await scenes.given_receiver(cli.scene)
-        await scenes.given_endpoint(cli.scene)
-        await scenes.given_paused_operation(cli.scene)
-        await scenes.given_approval_request(cli.scene)
-        await scenes.given_discovered_certificate(cli.scene)
+        await harness.given_receiver(cli.scene)
+        await harness.given_endpoint(cli.scene)
+        await harness.given_paused_operation(cli.scene)
+        await harness.given_approval_request(cli.scene)
+        await harness.given_discovered_certificate(cli.scene)
         admin = {"ACME_MANAGER_URL": cli.url, "ACME_MANAGER_API_KEY": "admin"}
         for line, name in {
             f"cert show {DOMAIN[:5]}": DOMAIN,

@@ -16,7 +16,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateId
 from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.cli import Cli, list_commands, list_options
-from tests.unit.server.access import harness as scenes
+from tests.unit.server.access import harness
 from tests.unit.server.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
 from tests.unit.server.access.private_cas import ROOT
 from tests.unit.server.api.socket_server import serving
@@ -34,7 +34,7 @@ TESTED_ELSEWHERE |= {"issuer inherit"}  # in declarative/test_server_settings.py
 
 
 async def given_transferable_certificate(scene):
-    await scenes.given_no_host(scene)
+    await harness.given_no_host(scene)
     await scene.services.access.teams.save_team("archive", Team())
 
 
@@ -44,7 +44,7 @@ DRY_RUNS = {
     "certificate update": (f"{DOMAIN} --days 30 --revoke-old", [CERTIFICATE_ID, "-> 30", HOST], None),
     "certificate replace-key": (f"{DOMAIN} --revoke-token {{host_token}}", [CERTIFICATE_ID, HOST], None),
     "certificate rename": (f"{DOMAIN} renamed", [CERTIFICATE_ID, "shop/renamed"], None),
-    "certificate cancel-order": (DOMAIN, [CERTIFICATE_ID], scenes.given_running_order),
+    "certificate cancel-order": (DOMAIN, [CERTIFICATE_ID], harness.given_running_order),
     "certificate revoke": (DOMAIN, [CERTIFICATE_ID, HOST, "immediately"], None),
     "certificate delete": (DOMAIN, [CERTIFICATE_ID, HOST, "First outage: 20"], None),
     "operation renew": ("--owner shop", [CERTIFICATE_ID], None),
@@ -53,38 +53,38 @@ DRY_RUNS = {
     "operation move": ("--owner shop --to other", [CERTIFICATE_ID], None),
     "operation transfer": ("--owner shop --to archive", [CERTIFICATE_ID], given_transferable_certificate),
     "operation label": ("--owner shop --add b=c", [CERTIFICATE_ID], None),
-    "operation abort": ("{operation}", ["{operation}"], scenes.given_paused_operation),
-    "host cancel-install": ("{command}", [CERTIFICATE_ID], scenes.given_install_code),
+    "operation abort": ("{operation}", ["{operation}"], harness.given_paused_operation),
+    "host cancel-install": ("{command}", [CERTIFICATE_ID], harness.given_install_code),
     "host remove": (f"{HOST} --revoke-tokens", [HOST, CERTIFICATE_ID], None),
-    "host prune": ("", [HOST], scenes.given_offline_host),
+    "host prune": ("", [HOST], harness.given_offline_host),
     "host lock-out": (HOST, ["{host_token}", CERTIFICATE_ID], None),
-    "discovery delete": ("{discovered}", [DOMAIN], scenes.given_discovered_certificate),
-    "endpoint remove": ("{endpoint}", [f"{DOMAIN}:8443"], scenes.given_endpoint),
-    "issuer update": ("stored --max-days 30", ["-> 30"], scenes.given_stored_issuer),
-    "issuer delete": ("stored", ["stored"], scenes.given_stored_issuer),
-    "dns update": ("stored --owner shop", ["-> shop"], scenes.given_stored_dns_credentials),
-    "dns delete": ("stored", ["stored"], scenes.given_stored_dns_credentials),
-    "issuer revoke": ("test --serial 1f", ["1f"], scenes.given_private_ca),
-    "issuer add-root": ("test", ["root for test"], scenes.given_private_ca),
-    "issuer retire-root": (f"test {ROOT.fingerprint}", [ROOT.fingerprint], scenes.given_private_ca),
+    "discovery delete": ("{discovered}", [DOMAIN], harness.given_discovered_certificate),
+    "endpoint remove": ("{endpoint}", [f"{DOMAIN}:8443"], harness.given_endpoint),
+    "issuer update": ("stored --max-days 30", ["-> 30"], harness.given_stored_issuer),
+    "issuer delete": ("stored", ["stored"], harness.given_stored_issuer),
+    "dns update": ("stored --owner shop", ["-> shop"], harness.given_stored_dns_credentials),
+    "dns delete": ("stored", ["stored"], harness.given_stored_dns_credentials),
+    "issuer revoke": ("test --serial 1f", ["1f"], harness.given_private_ca),
+    "issuer add-root": ("test", ["root for test"], harness.given_private_ca),
+    "issuer retire-root": (f"test {ROOT.fingerprint}", [ROOT.fingerprint], harness.given_private_ca),
     "token rotate": ("{host_token}", [HOST], None),
     "token update": ("{host_token} --scope report", ["-> report", HOST], None),
     "token revoke": ("{host_token}", [HOST, "First outage: 20"], None),
     "team update": ("shop --max-token-days 5", ["max_token_days", "-> 5"], None),
     "team delete": ("shop", ["{token}", HOST], None),
-    "user update": ("newcomer --role admin", ["newcomer", "viewer -> administrator"], scenes.given_invited_user),
-    "user reinvite": ("newcomer", ["newcomer"], scenes.given_invited_user),
-    "user remove": ("newcomer", [], scenes.given_invited_user),
+    "user update": ("newcomer --role admin", ["newcomer", "viewer -> administrator"], harness.given_invited_user),
+    "user reinvite": ("newcomer", ["newcomer"], harness.given_invited_user),
+    "user remove": ("newcomer", [], harness.given_invited_user),
     "user offboard": ("anna", [], None),
-    "approval deny": ("{approval}", [PROTECTED_DOMAIN], scenes.given_approval_request),
-    "approval withdraw": ("{approval}", [PROTECTED_DOMAIN], scenes.given_approval_request),
-    "approval cancel": (f"blog/test/{PROTECTED_DOMAIN}", [PROTECTED_DOMAIN], scenes.given_approval_request),
-    "acme-client deny": ("{pending_account}", ["{pending_account}"], scenes.given_pending_account),
-    "receiver update": ("pager --min-severity critical", ["-> critical"], scenes.given_receiver),
-    "receiver delete": ("pager", ["pager"], scenes.given_receiver),
+    "approval deny": ("{approval}", [PROTECTED_DOMAIN], harness.given_approval_request),
+    "approval withdraw": ("{approval}", [PROTECTED_DOMAIN], harness.given_approval_request),
+    "approval cancel": (f"blog/test/{PROTECTED_DOMAIN}", [PROTECTED_DOMAIN], harness.given_approval_request),
+    "acme-client deny": ("{pending_account}", ["{pending_account}"], harness.given_pending_account),
+    "receiver update": ("pager --min-severity critical", ["-> critical"], harness.given_receiver),
+    "receiver delete": ("pager", ["pager"], harness.given_receiver),
     "cluster remove-node": ("{dead_node}", ["{dead_node}"], None),
     "cluster accept-storage": ("", ["loses every certificate"], None),
-    "cluster review-restore": ("--complete", ["{token}"], scenes.given_restore),
+    "cluster review-restore": ("--complete", ["{token}"], harness.given_restore),
 }
 
 
@@ -153,7 +153,7 @@ async def test_dry_run_fails_for_an_object_that_does_not_exist(tmp_path):
 async def test_a_confirmation_does_not_apply_to_a_certificate_that_has_taken_the_name(line, tmp_path, monkeypatch):
     with capture_logs():
         async with (
-            open_scene(tmp_path, scenes.given_named_certificate) as scene,
+            open_scene(tmp_path, harness.given_named_certificate) as scene,
             serving(scene.acme_test_server.http.app) as server,
         ):
             snapshots = []

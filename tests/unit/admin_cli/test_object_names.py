@@ -14,7 +14,7 @@ from acme_manager.admin_cli.errors import CliError
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.cli import SHOP, list_commands, list_options, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.server.access import harness as scenes
+from tests.unit.server.access import harness
 from tests.unit.server.access.harness import DOMAIN, HOST
 from tests.unit.server.api.socket_server import open_server
 
@@ -40,7 +40,7 @@ async def test_every_command_takes_a_name_with_or_without_its_owner(monkeypatch)
         return send(client, method, path, **options)
 
     async with open_cli() as cli:
-        await scenes.given_endpoint(cli.scene)
+        await harness.given_endpoint(cli.scene)
         await cli.run("token create shop/ci --scope create,read")
         await cli.run("certificate request shop/gone.shop.example --issuer test")
         await cli.run("certificate delete gone.shop.example --yes")
@@ -77,7 +77,7 @@ async def test_id_never_selects_another_certificate_with_that_domain():
 
 async def test_failed_first_order_is_found_by_its_domain():
     async with open_cli() as cli:
-        await scenes.given_failed_request(cli.scene)
+        await harness.given_failed_request(cli.scene)
         assert "the CA refuses" in await cli.text("certificate show failed.shop.example", expect=4)
 
 

@@ -19,7 +19,7 @@ from acme_manager.domain.certificates.names import derive_certificate_name
 from tests.integration.site import case
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.server.access import harness as scenes
+from tests.unit.server.access import harness
 from tests.unit.server.access.harness import DOMAIN, HOST, PROTECTED_DOMAIN
 from tests.unit.server.access.principals import Principal
 from tests.unit.server.api.audit.helpers import audited
@@ -206,7 +206,7 @@ async def test_tokens_teams_and_approvals(tmp_path):
 async def test_status_hosts_discovery_and_audit(tmp_path):
     async with open_cli() as cli, audited(cli.scene):
         with case("status explains an alert, and its commands work as printed"):
-            await scenes.given_failed_request(cli.scene)
+            await harness.given_failed_request(cli.scene)
             status = await cli.text("status", SHOP, expect=4)
             assert "the CA refuses" in status
             commands = [
@@ -241,7 +241,7 @@ async def test_status_hosts_discovery_and_audit(tmp_path):
             (entry,) = await cli.json("audit list store --action certificate.delete")
             assert entry["actor"] == f"token {cli.scene.plain_token.id}"
         with case("ACME clients and nodes"):
-            await scenes.given_pending_account(cli.scene)
+            await harness.given_pending_account(cli.scene)
             (account,) = await cli.json("acme-client pending")
             await cli.confirm(f"acme-client deny --reason unknown -- {account['id']}")
             await cli.run(f"acme-client approve --token {cli.scene.values['token']} -- {account['id']}")
@@ -298,9 +298,9 @@ async def test_read_commands_print_text_and_json():
         "token list": "shop",
     }
     async with open_cli() as cli, audited(cli.scene):
-        await scenes.given_private_ca(cli.scene)
-        await scenes.given_acme_certificate(cli.scene)
-        expected_texts[f"acme-client list {cli.scene.tokens[Principal.ACME_ACCOUNT].id}"] = scenes.ACME_DOMAIN
+        await harness.given_private_ca(cli.scene)
+        await harness.given_acme_certificate(cli.scene)
+        expected_texts[f"acme-client list {cli.scene.tokens[Principal.ACME_ACCOUNT].id}"] = harness.ACME_DOMAIN
         for line, expected in expected_texts.items():
             assert expected in await cli.text(line), line
             assert isinstance(await cli.json(line), list | dict), line
@@ -328,7 +328,7 @@ async def test_earlier_versions_that_the_ca_has_not_revoked_are_not_reported_as_
         raise IssuanceFailed("the CA is down")
 
     async with open_cli() as cli:
-        await scenes.given_renewal(cli.scene)
+        await harness.given_renewal(cli.scene)
         monkeypatch.setattr(cli.scene.harness.ca, "revoke_certificate", refuse)
         output = await cli.text(f"certificate revoke {DOMAIN} --earlier-versions --yes", expect=4)
         assert "1 earlier version is still valid at the CA; the server keeps retrying" in output

@@ -12,7 +12,7 @@ from acme_manager.admin_cli.commands.local.context import describe_identity
 from tests.support.admin_cli import run_cli
 from tests.support.servers.mailbox import SECRET
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.server.access import harness as scenes
+from tests.unit.server.access import harness
 from tests.unit.server.api.socket_server import open_server
 
 REQUEST = "certificate request default/nas.example.com b.example.com --issuer test"
@@ -36,13 +36,13 @@ async def test_removed_name_is_an_outage_only_for_scripts(monkeypatch, is_manual
 
 async def test_install_command_comes_with_its_limits(monkeypatch):
     async with open_cli() as cli:
-        result = await cli.run(f"host add {scenes.DOMAIN}")
+        result = await cli.run(f"host add {harness.DOMAIN}")
         assert "already have the agent" in result.stderr
         assert "only on the server itself" not in result.stderr
         monkeypatch.setattr(
             "acme_manager.server.http_server.endpoint.get_public_server_url", lambda: "https://localhost:8989"
         )
-        assert "only on the server itself" in await cli.text(f"host add {scenes.DOMAIN}")
+        assert "only on the server itself" in await cli.text(f"host add {harness.DOMAIN}")
 
 
 async def test_webhook_gets_a_signing_secret_and_keeps_it(tmp_path: Path):
@@ -58,9 +58,9 @@ async def test_webhook_gets_a_signing_secret_and_keeps_it(tmp_path: Path):
 
 async def test_missing_certificate_has_a_next_step():
     async with open_cli() as cli:
-        await cli.run(f"certificate delete {scenes.DOMAIN} --yes")
-        await scenes.given_failed_request(cli.scene)
-        for line, verb in {f"show {scenes.DOMAIN}": "restore", "delete failed.shop.example --yes": "dismiss"}.items():
+        await cli.run(f"certificate delete {harness.DOMAIN} --yes")
+        await harness.given_failed_request(cli.scene)
+        for line, verb in {f"show {harness.DOMAIN}": "restore", "delete failed.shop.example --yes": "dismiss"}.items():
             advice = (await cli.text(f"certificate {line}", expect=1)).partition("run: acme-manager ")[2]
             assert verb in advice
             await cli.run(advice)

@@ -16,7 +16,7 @@ from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryR
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import RenewParams
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.server.access import harness as given
+from tests.unit.server.access import harness
 from tests.unit.server.access.caller import Caller
 from tests.unit.server.access.harness import DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, open_scene
 from tests.unit.server.access.principals import ADMINISTRATOR, Principal
@@ -121,7 +121,7 @@ async def test_search_filters_sorts_and_pages(tmp_path):
 
 
 async def test_details_and_downloads(tmp_path):
-    async with open_scene(tmp_path, given.given_renewal) as scene, audited(scene):
+    async with open_scene(tmp_path, harness.given_renewal) as scene, audited(scene):
         admin = Caller(scene)
         reader = Caller(scene, Principal.READ_TOKEN)
         details = await admin.get(f"/certificates/details?{OF_SHOP}")
@@ -212,7 +212,7 @@ async def test_host_is_enrolled_listed_and_removed(tmp_path):
 
 
 async def test_discovered_certificate_is_imported_reported_and_ignored(tmp_path):
-    async with open_scene(tmp_path, given.given_discovered_certificate) as scene:
+    async with open_scene(tmp_path, harness.given_discovered_certificate) as scene:
         admin = Caller(scene)
         der = make_certificate("printer.example", "printer.example", by="Printer CA").public_bytes(Encoding.DER)
         assert await admin.json("POST", "/discovery/import", {"base64": base64.b64encode(der).decode()}) == {

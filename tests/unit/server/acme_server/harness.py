@@ -127,11 +127,11 @@ class AcmeTestServer:
 
 @asynccontextmanager
 async def open_acme_test_server(
-    *, serve: bool = True, wait: float = 20.0, **harness: Any
+    *, serve: bool = True, wait: float = 20.0, **options: Any
 ) -> AsyncIterator[AcmeTestServer]:
     """Open a node with the ACME server enabled. If `serve` is false, orders are not processed."""
-    async with open_harness(**harness) as opened:
-        services = opened.services
+    async with open_harness(**options) as harness:
+        services = harness.services
         config = AcmeServerConfig(url=URL, longest_wait=wait, issuer="test")
         services.settings.apply_config(attrs.evolve(services.settings.config, acme_server=config))
         dns = attrs.evolve(services.settings.issuers["test"], dns_challenge="memory", http_challenge="")
@@ -139,8 +139,8 @@ async def open_acme_test_server(
         configured = {
             name: ConfiguredIssuer(issuer_config, services.issuers.get(name)) for name, issuer_config in issuers.items()
         }
-        services.issuers.replace_all({**configured, "test": ConfiguredIssuer(dns, opened.ca)})
-        acme, _endpoint = create_acme_server(opened.base, services, opened.acme_clients)
+        services.issuers.replace_all({**configured, "test": ConfiguredIssuer(dns, harness.ca)})
+        acme, _endpoint = create_acme_server(harness.base, services, harness.acme_clients)
         async with (
             open_leader_forwarder(services.cluster, ServerTlsManager(Flags())) as forwarder,
             trio.open_nursery() as nursery,
@@ -149,5 +149,5 @@ async def open_acme_test_server(
             with acme.subscribed():
                 if serve:
                     nursery.start_soon(acme.order_processor)
-                yield AcmeTestServer(harness=opened, acme=acme, http=cast("TrioClient", app.test_client()))
+                yield AcmeTestServer(harness=harness, acme=acme, http=cast("TrioClient", app.test_client()))
             nursery.cancel_scope.cancel()

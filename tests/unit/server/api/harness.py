@@ -65,14 +65,14 @@ async def open_api(
     replaced: Mapping[str, Any] | None = None,
     tls: ServerTlsManager | None = None,
     waits: ForwardingTimeouts | None = None,
-    **harness: Any,
+    **options: Any,
 ) -> AsyncIterator[Api]:
     """Open the API on an in-memory node.
 
     `replaced` overrides services by path, such as `access.tokens`. `tls` configures the connections to other nodes.
     """
-    async with open_harness(**harness) as opened:
-        services = opened.services
+    async with open_harness(**options) as harness:
+        services = harness.services
         for path, service in {"instance_id": "node-1", **(replaced or {})}.items():
             services = _replace_attribute(services, path, service)
         alert_context = attrs.evolve(
@@ -87,4 +87,4 @@ async def open_api(
             services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
         ) as forwarder:
             app = build_site(services, settings or ApiLimits(), forwarder)
-            yield Api(harness=opened, services=services, app=app)
+            yield Api(harness=harness, services=services, app=app)

@@ -14,12 +14,12 @@ DEFAULTS = ZoneQuerySettings(
 )
 
 
-def zone_settings(zone: dict[str, Any], **harness: Any) -> ZoneQuerySettings:
+def zone_settings(zone: dict[str, Any], **options: Any) -> ZoneQuerySettings:
     config = DnsConfig(
-        resolvers=(("192.0.2.53", 53),), zones={"corp.example": DnsZone(name="corp.example", **zone)}, **harness
+        resolvers=(("192.0.2.53", 53),), zones={"corp.example": DnsZone(name="corp.example", **zone)}, **options
     )
     assert ZoneQuerySettingsTable(config).get_settings_for_name("corp.example.test") == ZoneQuerySettingsTable(
-        DnsConfig(resolvers=config.resolvers, **harness)
+        DnsConfig(resolvers=config.resolvers, **options)
     ).get_settings_for_name("")
     return ZoneQuerySettingsTable(config).get_settings_for_name(NAME)
 

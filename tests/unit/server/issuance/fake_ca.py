@@ -44,7 +44,7 @@ def problem(code: str, status: int = 400, headers: Mapping[str, str] | None = No
 class FakeCa(httpx.AsyncBaseTransport):
     """A fake ACME CA. Tests set the fields to inject faults and quirks."""
 
-    habits: CaQuirks = attrs.field(factory=CaQuirks)
+    quirks: CaQuirks = attrs.field(factory=CaQuirks)
     failures: list[dict[str, Any]] = attrs.field(factory=list)  # the errors of the next validations
     paused: dict[str, str] = attrs.field(factory=dict)  # names, and the links that unpause them
     # Each is called for one request, and may return a response or error instead.
@@ -70,7 +70,7 @@ class FakeCa(httpx.AsyncBaseTransport):
     validates: bool = True
     relative: bool = False  # `Location` has only a path
     answered: int = 0
-    too_many: int = 0  # requests beyond `habits.rate`
+    too_many: int = 0  # requests beyond `quirks.rate`
     placed: list[dict[str, Any]] = attrs.field(factory=list)
     requests: list[tuple[str, str]] = attrs.field(factory=list)
     given_up: list[str] = attrs.field(factory=list)
@@ -89,9 +89,9 @@ class FakeCa(httpx.AsyncBaseTransport):
     @classmethod
     def like(cls, name: str) -> FakeCa:
         """Return a CA with the quirks of the named real CA."""
-        habits = CAS[name]
-        ca = cls(habits=habits, meta=dict(habits.meta))
-        if habits.renewal_info:
+        quirks = CAS[name]
+        ca = cls(quirks=quirks, meta=dict(quirks.meta))
+        if quirks.renewal_info:
             window = {
                 "start": format_rfc3339(NOW + timedelta(days=60)),
                 "end": format_rfc3339(NOW + timedelta(days=62)),
@@ -129,9 +129,9 @@ class FakeCa(httpx.AsyncBaseTransport):
 
     def _route_request(self, request: httpx.Request) -> httpx.Response:
         path = request.url.path
-        if self.habits.rate and self._too_fast():
+        if self.quirks.rate and self._too_fast():
             return httpx.Response(429, html="<html>429 Too Many Requests</html>")
-        if request.url.raw_path.decode() == self.habits.directory:
+        if request.url.raw_path.decode() == self.quirks.directory:
             return httpx.Response(200, json=self._directory())
         if path == "/newNonce":
             return httpx.Response(200)
@@ -141,11 +141,11 @@ class FakeCa(httpx.AsyncBaseTransport):
 
     def _handle_signed_request(self, request: httpx.Request) -> httpx.Response:
         path = request.url.path
-        habits = self.habits
+        quirks = self.quirks
         message = json.loads(request.content)
         protected = json.loads(_decode(message["protected"]))
         issued = self._nonces.pop(protected["nonce"], None)
-        if habits.nonces_last and (issued is None or trio.current_time() - issued > habits.nonces_last):
+        if quirks.nonces_last and (issued is None or trio.current_time() - issued > quirks.nonces_last):
             return self.old_nonce
         if issued is None:
             return problem("badNonce")
@@ -156,7 +156,7 @@ class FakeCa(httpx.AsyncBaseTransport):
         elif protected["kid"] in self._keys:
             key = self._keys[protected["kid"]]
         else:
-            return self._fixed_response("unknown account") or problem("accountDoesNotExist", habits.unknown_account)
+            return self._fixed_response("unknown account") or problem("accountDoesNotExist", quirks.unknown_account)
         # josepy would decode the nonce and write it back another way: the signature is over what was sent.
         signed = f"{message['protected']}.{message['payload']}".encode()
         algorithm = JWASignature.from_json(protected["alg"])
@@ -169,22 +169,22 @@ class FakeCa(httpx.AsyncBaseTransport):
         names = ["newNonce", "newAccount", "newOrder", "revokeCert", "keyChange"]
         names += ["renewalInfo"] if self.renewal_info is not None else []
         directory = {name: f"{BASE}/{name}" for name in names} | {"meta": self.meta}
-        return {name: directory[name] for name in directory if name not in self.habits.lacks}
+        return {name: directory[name] for name in directory if name not in self.quirks.lacks}
 
     def _too_fast(self) -> bool:
         second = int(trio.current_time())
         count = self._this_second[1]
         self._this_second = (second, count + 1 if self._this_second[0] == second else 1)
-        self.too_many += self._this_second[1] > self.habits.rate
-        return self._this_second[1] > self.habits.rate
+        self.too_many += self._this_second[1] > self.quirks.rate
+        return self._this_second[1] > self.quirks.rate
 
     def _fixed_response(self, to: str) -> httpx.Response | None:
         """Return the CA's fixed response to an action, if it has one."""
-        return as_response(self.habits.canned_responses[to]) if to in self.habits.canned_responses else None
+        return as_response(self.quirks.canned_responses[to]) if to in self.quirks.canned_responses else None
 
     def _missing_field_response(self, doing: str, given: Mapping[str, Any]) -> httpx.Response | None:
         """Return the error response if the request lacks a field that this CA requires for the action."""
-        required = ((need.partition(" ")[2], response) for need, response in self.habits.needs.items() if doing in need)
+        required = ((need.partition(" ")[2], response) for need, response in self.quirks.needs.items() if doing in need)
         return next((as_response(response) for field, response in required if not given.get(field)), None)
 
     def _resource(self, path: str, payload: Any, key: JWK, kid: str) -> httpx.Response:
@@ -209,7 +209,7 @@ class FakeCa(httpx.AsyncBaseTransport):
                 self.revoked.append({**payload, "kid": kid})
                 return httpx.Response(200)
         self._poll_counts[path] = self._poll_counts.get(path, 0) + 1
-        lags = kind in {"authz", "order", "certificate"} and self._poll_counts[path] <= self.habits.lags
+        lags = kind in {"authz", "order", "certificate"} and self._poll_counts[path] <= self.quirks.lags
         if lags or number not in self._orders:
             return problem("malformed", 404, detail="not found")
         return self._part_of_an_order(kind, number, payload)
@@ -236,14 +236,14 @@ class FakeCa(httpx.AsyncBaseTransport):
 
     def _refused_order(self, payload: Any) -> httpx.Response | None:
         refused = next((response for field in payload if (response := self._fixed_response(field)) is not None), None)
-        paused = [name for name in _names(payload) if self.habits.limited and name in self.paused]
+        paused = [name for name in _names(payload) if self.quirks.limited and name in self.paused]
         if refused is not None:
             return refused
         if paused:  # boulder, wfe2/wfe.go: NewOrder
             detail = f"Your account is temporarily prevented from requesting certificates for {', '.join(paused)}"
             link = f"{detail} and possibly others. Please visit: {self.paused[paused[0]]}"
             return problem("rateLimited", 429, detail=link)
-        if self.habits.limited:
+        if self.quirks.limited:
             try:
                 self._limits.new_order(_names(payload), self._now(), replaces="replaces" in payload)
             except IssuerRateLimited as error:
@@ -252,10 +252,10 @@ class FakeCa(httpx.AsyncBaseTransport):
         return None
 
     def _list(self, kid: str, page: int) -> httpx.Response:
-        if not self.habits.lists:
+        if not self.quirks.lists:
             return problem("malformed", 404)
         pending = [f"{BASE}/order/{number}" for number, order in self._orders.items() if order["status"] == "pending"]
-        if self.habits.lists == "array":
+        if self.quirks.lists == "array":
             return httpx.Response(200, json=pending)
         more = {"Link": f'<{kid}/orders/{page + 1}>;rel="next"'} if page + 1 < len(pending) else {}
         return httpx.Response(200, json={"orders": pending[page : page + 1]}, headers=more)
@@ -263,12 +263,12 @@ class FakeCa(httpx.AsyncBaseTransport):
     def _new_order(self, payload: Any, kid: str) -> httpx.Response:
         for existing_number, order in self._orders.items():
             same = sorted(_names(order)) == sorted(_names(payload)) and order["status"] in {"pending", "ready"}
-            if same and self.habits.reuses:
+            if same and self.quirks.reuses:
                 return self._order(existing_number, 201)
         self.placed.append(payload)
         number = str(len(self.placed))
-        already_validated = set(_names(payload)) <= self._validated and self.habits.remembers
-        status = "ready" if self.habits.validated or already_validated else "pending"
+        already_validated = set(_names(payload)) <= self._validated and self.quirks.remembers
+        status = "ready" if self.quirks.validated or already_validated else "pending"
         self._orders[number] = {"status": status, "identifiers": payload["identifiers"], "kid": kid}
         return self._order(number, 201)
 
@@ -278,21 +278,21 @@ class FakeCa(httpx.AsyncBaseTransport):
         only_find = payload.get("onlyReturnExisting")
         binding = payload.get("externalAccountBinding")
         missing = self._missing_field_response("find" if only_find else "register", payload)
-        if binding and self.habits.needs and not _is_bound(binding, key):
+        if binding and self.quirks.needs and not _is_bound(binding, key):
             return problem("unauthorized", 403, detail="External Account Binding JWS verification failed")
-        if not only_find and binding and self.habits.binding_used:
+        if not only_find and binding and self.quirks.binding_used:
             if self._bound:
-                return as_response(self.habits.binding_used)
+                return as_response(self.quirks.binding_used)
             self._bound = True  # even if the registration is refused for another reason
         if missing is not None:
             return missing
         if only_find and url not in self._keys:
-            return problem("accountDoesNotExist", self.habits.unknown_account)
+            return problem("accountDoesNotExist", self.quirks.unknown_account)
         status = 200 if url in self._keys else 201
         if status == 201:
             self._keys[url], self._contacts[url] = key, payload.get("contact", [])
         body = {"status": "valid", "contact": self._contacts[url]}
-        content = {"text": ""} if self.habits.silent else {"json": body}
+        content = {"text": ""} if self.quirks.silent else {"json": body}
         return httpx.Response(status, headers={"Location": url}, **content)  # type: ignore[arg-type]
 
     def _account(self, payload: Any, kid: str) -> httpx.Response:
@@ -302,7 +302,7 @@ class FakeCa(httpx.AsyncBaseTransport):
             return refused
         if payload and payload.get("status") == "deactivated":
             del self._keys[kid]
-        listed = {"orders": f"{kid}/orders"} if self.habits.lists else {}
+        listed = {"orders": f"{kid}/orders"} if self.quirks.lists else {}
         return httpx.Response(200, json={"status": "valid", **(payload or {}), **listed})
 
     @property
@@ -330,8 +330,8 @@ class FakeCa(httpx.AsyncBaseTransport):
         if order["status"] == "invalid":
             order |= self.failed_order_overrides
         headers = {"Location": f"{BASE}/order/{number}", **self.order_headers}
-        if order["status"] == "processing" and self.habits.retry_after:
-            headers["Retry-After"] = self.habits.retry_after
+        if order["status"] == "processing" and self.quirks.retry_after:
+            headers["Retry-After"] = self.quirks.retry_after
         return httpx.Response(status, json=dict.fromkeys(self.missing) | order | self.order_overrides, headers=headers)
 
     def _validate(self, number: str) -> None:
@@ -359,7 +359,7 @@ class FakeCa(httpx.AsyncBaseTransport):
                 "status": challenge_status,
                 **error,
             }
-            for kind in self.habits.challenges
+            for kind in self.quirks.challenges
         ]
         identifier = order["identifiers"][0]
         return httpx.Response(200, json={"status": status, "identifier": identifier, "challenges": challenges})
@@ -372,16 +372,16 @@ class FakeCa(httpx.AsyncBaseTransport):
         if self.failures:
             order["failure"] = self.failures.pop(0)
             self._limits.failed(_names(order)[0], self._now())
-            order["status"] = "pending" if self.habits.once else "invalid"
+            order["status"] = "pending" if self.quirks.once else "invalid"
         elif self.validates:
             order.pop("failure", None)
-            order["validated"] = trio.current_time() + self.habits.validating
+            order["validated"] = trio.current_time() + self.quirks.validating
             self._validate(number)
-        if self.habits.silent:
+        if self.quirks.silent:
             return httpx.Response(200)
         challenge = self._authorization(number, None).json()["challenges"][0]
         return httpx.Response(
-            200, json=challenge if self.habits.once else challenge | {"status": "processing", "error": None}
+            200, json=challenge if self.quirks.once else challenge | {"status": "processing", "error": None}
         )
 
     def _finalize(self, number: str, payload: Any) -> httpx.Response:
@@ -401,14 +401,14 @@ class FakeCa(httpx.AsyncBaseTransport):
         if refused is not None:
             return refused
         csr = x509.load_der_x509_csr(_decode(payload["csr"]))
-        if self.habits.keys and describe_public_key(csr.public_key()) not in self.habits.keys:
+        if self.quirks.keys and describe_public_key(csr.public_key()) not in self.quirks.keys:
             return problem("badCSR", detail="unsupported key type")
         self._certificates[number] = certify(
             csr, self.today, foreign_key=self.foreign_key, depth=self.depth, public=self.public
         )
         self._limits.issued(_names(order), self._now())
-        order["status"] = "processing" if self.habits.processing else "valid"
-        order["issued"] = trio.current_time() + self.habits.processing
+        order["status"] = "processing" if self.quirks.processing else "valid"
+        order["issued"] = trio.current_time() + self.quirks.processing
         return self._order(number)
 
 

@@ -195,7 +195,7 @@ async def test_order_includes_replaces_only_if_ca_supports_ari(
 async def test_an_order_whose_replaces_is_refused_is_placed_once_without_it(
     autojump_clock: MockClock, refused: Answer, tries: int
 ) -> None:
-    ca = FakeCa(renewal_info=_ari_response(), habits=CaQuirks(canned_responses={"replaces": refused}))
+    ca = FakeCa(renewal_info=_ari_response(), quirks=CaQuirks(canned_responses={"replaces": refused}))
     with capture_logs() as logs:
         await _issued(ca, replaces=LEAF)
     assert [order.get("replaces") for order in ca.placed] == [None]
@@ -207,7 +207,7 @@ async def test_an_order_whose_replaces_is_refused_is_placed_once_without_it(
 async def test_an_order_that_is_refused_for_something_else_is_not_placed_again(
     autojump_clock: MockClock, code: str
 ) -> None:
-    ca = FakeCa(renewal_info=_ari_response(), habits=CaQuirks(canned_responses={"replaces": refusal(code, "no")}))
+    ca = FakeCa(renewal_info=_ari_response(), quirks=CaQuirks(canned_responses={"replaces": refusal(code, "no")}))
     with pytest.raises(IssuanceFailed):
         await _issued(ca, replaces=LEAF)
     assert ca.count("newOrder") == 1

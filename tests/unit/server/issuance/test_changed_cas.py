@@ -51,7 +51,7 @@ async def test_each_ca_keeps_its_account_when_url_changes_and_reverts(
 ) -> None:
     storage = new_storage()
     test = FakeCa()
-    real = FakeCa(habits=CaQuirks(directory="/real"))
+    real = FakeCa(quirks=CaQuirks(directory="/real"))
     for folder in (None, tmp_path):
         first = await issue_and_get_account(test, storage, folder)
         second = await issue_and_get_account(real, storage, folder, **REAL)
@@ -70,9 +70,9 @@ async def test_new_ca_since_is_set_only_if_ca_does_not_know_the_account(autojump
             return (await issuer.fetch_metadata()).new_ca_since
 
     assert await since(ca) == 0
-    ca.habits = CaQuirks(directory="/real")
+    ca.quirks = CaQuirks(directory="/real")
     assert await since(ca, **REAL) == 0
-    another = FakeCa(habits=CaQuirks(directory="/another"))
+    another = FakeCa(quirks=CaQuirks(directory="/another"))
     for _ in range(2):
         assert await since(another, ca_dir_url=f"{BASE}/another") == to_unix_milliseconds(NOW)
     assert await since(another, ca_dir_url=f"{BASE}/another", **NEW) == to_unix_milliseconds(NOW)
@@ -83,7 +83,7 @@ async def test_each_return_from_another_ca_is_recorded_once(
 ) -> None:
     storage = new_storage()
     test = FakeCa()
-    real = FakeCa(habits=CaQuirks(directory="/real"))
+    real = FakeCa(quirks=CaQuirks(directory="/real"))
 
     async def list_periods(second: int, ca: FakeCa, **settings: object) -> list[list[int]]:
         monkeypatch.setattr(FixedClock, "now", lambda _self: NOW + timedelta(seconds=second))
@@ -103,7 +103,7 @@ async def test_account_is_found_at_new_directory_url_of_same_ca(autojump_clock: 
     storage = new_storage()
     ca = FakeCa()
     first = await issue_and_get_account(ca, storage, **OLD)
-    ca.habits = CaQuirks(directory="/real")
+    ca.quirks = CaQuirks(directory="/real")
     assert await issue_and_get_account(ca, storage, **REAL, **OLD) == first
 
 
@@ -140,7 +140,7 @@ async def test_removing_used_eab_credentials_keeps_the_account(autojump_clock: M
 async def test_a_binding_that_the_ca_refused_can_be_corrected(autojump_clock: MockClock) -> None:
     required = {"register externalAccountBinding": refusal("externalAccountRequired", "bind it")}
     storage = new_storage()
-    ca = FakeCa(habits=CaQuirks(needs=required))
+    ca = FakeCa(quirks=CaQuirks(needs=required))
     with pytest.raises(AccountRefused, match="get new EAB credentials"):
         await issue_and_get_account(ca, storage, **OLD)
     await issue_and_get_account(ca, storage, **NEW)
@@ -187,7 +187,7 @@ async def test_an_older_record_with_the_account_of_another_ca_has_only_its_key_u
 async def test_deactivation_is_permanent_and_keeps_other_accounts(autojump_clock: MockClock) -> None:
     storage = new_storage()
     test = FakeCa()
-    real = FakeCa(habits=CaQuirks(directory="/real"))
+    real = FakeCa(quirks=CaQuirks(directory="/real"))
     first = await issue_and_get_account(test, storage)
     second = await issue_and_get_account(real, storage, **REAL)
     async with open_test_issuer(test, storage=storage, unregister=True) as issuer:

@@ -51,7 +51,7 @@ async def test_caller_gets_the_reason_before_the_timeout(
     autojump_clock: MockClock, authorization: str, challenge: str, timeout: float
 ) -> None:
     ca = PendingOrderCa(
-        habits=CaQuirks(once=True, challenges=("dns-01",)),
+        quirks=CaQuirks(once=True, challenges=("dns-01",)),
         validates=False,
         authorization_status=authorization,
         challenge_status=challenge,
@@ -88,7 +88,7 @@ async def test_invalid_challenge_of_another_type_is_ignored(autojump_clock: Mock
 
 
 async def test_ca_that_retries_the_validation_itself_is_waited_for(autojump_clock: MockClock) -> None:
-    ca = PendingOrderCa(habits=CaQuirks(validating=105), challenge_status="processing")
+    ca = PendingOrderCa(quirks=CaQuirks(validating=105), challenge_status="processing")
     async with open_test_issuer(ca) as issuer:
         with trio.fail_after(240):
             await issue(issuer)

@@ -37,9 +37,9 @@ BOUND: dict[str, object] = {"eab": True, "kid": KID, "hmac": base64.urlsafe_b64e
 @pytest.mark.parametrize("name", CAS)
 async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: MockClock, name: str) -> None:
     ca = FakeCa.like(name)
-    settings: dict[str, object] = {"ca_dir_url": BASE + ca.habits.directory, "certificate_timeout": 60.0, **CONTACT}
-    settings |= BOUND if "register externalAccountBinding" in ca.habits.needs else {}
-    methods = ("http-01", "dns-01") if ca.habits.validated else ca.habits.challenges
+    settings: dict[str, object] = {"ca_dir_url": BASE + ca.quirks.directory, "certificate_timeout": 60.0, **CONTACT}
+    settings |= BOUND if "register externalAccountBinding" in ca.quirks.needs else {}
+    methods = ("http-01", "dns-01") if ca.quirks.validated else ca.quirks.challenges
     async with open_test_issuer(ca, **settings) as issuer:
         for _ in range(2):  # register, and find the account in order
             await issuer.check_account()
@@ -48,7 +48,7 @@ async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: Mock
             await issue(issuer, make_request(f"{method}.example.org"), MemorySolver(method)) for method in methods
         ]
         leaf = issued[-1].chain
-        assert (await issuer.fetch_renewal_info(compute_ari_certificate_id(leaf)) is not None) is ca.habits.renewal_info
+        assert (await issuer.fetch_renewal_info(compute_ari_certificate_id(leaf)) is not None) is ca.quirks.renewal_info
         renewal = make_request(f"{methods[-1]}.example.org", replaces=leaf)
         issued.append(await issue(issuer, renewal, MemorySolver(methods[-1])))
         assert len({chain.url for chain in issued}) == len(ca.placed) == ca.count("finalize") == len(methods) + 1
@@ -56,7 +56,7 @@ async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: Mock
         await issuer.revoke_certificate(leaf)
         assert len(ca.revoked) == 1
 
-        if "keyChange" in {*ca.habits.canned_responses, *ca.habits.lacks}:
+        if "keyChange" in {*ca.quirks.canned_responses, *ca.quirks.lacks}:
             with pytest.raises(AcmeManagerError):
                 await issuer.accounts.rotate_account_key()
         else:
@@ -119,7 +119,7 @@ async def test_rejected_order_has_advice_and_recovery(
     assert ca.count("finalize") <= 2
 
 
-@pytest.mark.parametrize("name", [name for name, habits in CAS.items() if habits.binding_used])
+@pytest.mark.parametrize("name", [name for name, quirks in CAS.items() if quirks.binding_used])
 async def test_nodes_that_start_together_share_an_account_although_its_binding_is_accepted_once(
     autojump_clock: MockClock, name: str
 ) -> None:
@@ -220,10 +220,10 @@ async def test_order_waiting_for_csr_yields_to_request_with_csr(
     assert ca.count("finalize") == 1
 
 
-@pytest.mark.parametrize("name", ["", *(name for name, habits in CAS.items() if habits.reuses or habits.lists)])
+@pytest.mark.parametrize("name", ["", *(name for name, quirks in CAS.items() if quirks.reuses or quirks.lists)])
 @pytest.mark.parametrize("lost", [1, 2])
 async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock, name: str, lost: int) -> None:
-    ca = FakeCa.like(name) if name else FakeCa(habits=CaQuirks(lists="object"))
+    ca = FakeCa.like(name) if name else FakeCa(quirks=CaQuirks(lists="object"))
     ca.lost = ["/newOrder"] * lost
     async with open_test_issuer(ca, **CONTACT) as issuer:
         await issue(issuer)
@@ -234,7 +234,7 @@ async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock,
 
 @pytest.mark.parametrize("lists", ["array", "object"])
 async def test_unrelated_order_is_not_mistaken_for_lost_order(autojump_clock: MockClock, lists: str) -> None:
-    ca = FakeCa(habits=CaQuirks(lists=lists))
+    ca = FakeCa(quirks=CaQuirks(lists=lists))
     ca.validates = False
     async with open_test_issuer(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
         nursery.start_soon(issue, issuer)  # the same names, for another certificate

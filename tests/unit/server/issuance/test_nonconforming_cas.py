@@ -174,7 +174,7 @@ async def test_an_order_is_not_given_up_because_a_replica_does_not_know_it(autoj
 async def test_old_nonces_are_replaced_however_the_ca_refuses_them(
     autojump_clock: MockClock, refusal: httpx.Response
 ) -> None:
-    ca = FakeCa(habits=CAS["Dogtag"], old_nonce=refusal)
+    ca = FakeCa(quirks=CAS["Dogtag"], old_nonce=refusal)
     async with open_test_issuer(ca) as issuer:
         async with trio.open_nursery() as nursery:
             for _ in range(8):
@@ -214,7 +214,7 @@ async def test_slow_ca_is_polled_and_finalized_once(
     ca = FakeCa(order_headers=headers)
     request = make_request()
     delays = list[tuple[float, float]]()
-    ca.habits = CaQuirks(validating=8, processing=takes)
+    ca.quirks = CaQuirks(validating=8, processing=takes)
     ca.lost = ["/finalize/1"]
     start = trio.current_time()
 
@@ -235,7 +235,7 @@ async def test_slow_ca_is_polled_and_finalized_once(
 
 
 async def test_an_hour_of_errors_ends_polling_but_keeps_the_order(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(processing=10**9))
+    ca = FakeCa(quirks=CaQuirks(processing=10**9))
     placed = list[PlacedOrder]()
 
     async def late(_wait: float) -> None:
@@ -253,7 +253,7 @@ MISSING = {"type": "urn:ietf:params:acme:error:dns", "detail": "error looking up
 
 
 async def test_prematurely_validated_challenge_is_retried(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 2)
+    ca = FakeCa(quirks=CAS["step-ca"], failures=[MISSING] * 2)
     solver = MemorySolver()
     async with open_test_issuer(ca) as issuer:
         with capture_logs() as logs:
@@ -267,7 +267,7 @@ async def test_prematurely_validated_challenge_is_retried(autojump_clock: MockCl
 
 @pytest.mark.parametrize(("kind", "timeout"), [("dns-01", 61), ("http-01", 7)])
 async def test_validation_failure_is_blamed_on_the_name(autojump_clock: MockClock, kind: str, timeout: float) -> None:
-    ca = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 99)
+    ca = FakeCa(quirks=CAS["step-ca"], failures=[MISSING] * 99)
     async with open_test_issuer(ca) as issuer:
         with pytest.raises(IssuanceFailed, match="error looking up TXT records") as caught, trio.fail_after(timeout):
             await issue(issuer, solver=MemorySolver(type=kind))
@@ -295,7 +295,7 @@ async def test_failure_reason_is_found_if_order_omits_failed_authorizations(
 
 
 async def test_request_rate_adapts_to_ca_without_failing_orders(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(rate=7))
+    ca = FakeCa(quirks=CaQuirks(rate=7))
     async with open_test_issuer(ca, overall_request_limit=0) as issuer:
 
         async def order() -> None:
@@ -329,7 +329,7 @@ async def test_null_members_and_nonstandard_pending_status_are_accepted(
 
 
 async def test_empty_challenge_response_is_accepted(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(silent=True, validating=1))
+    ca = FakeCa(quirks=CaQuirks(silent=True, validating=1))
     async with open_test_issuer(ca) as issuer:
         await issue(issuer)
     assert ca.answered == 1

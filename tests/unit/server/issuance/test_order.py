@@ -103,7 +103,7 @@ async def test_the_account_is_registered_once_more_when_the_ca_has_forgotten_it(
 async def test_account_is_registered_again_if_lookup_by_key_finds_none(
     autojump_clock: MockClock, rejection: Answer
 ) -> None:
-    ca = FakeCa(habits=CaQuirks(canned_responses={"unknown account": rejection}))
+    ca = FakeCa(quirks=CaQuirks(canned_responses={"unknown account": rejection}))
     async with open_test_issuer(ca) as issuer:
         for use in (issuer.check_account, partial(issue, issuer)):
             await issue(issuer)

@@ -108,7 +108,7 @@ ALICE, BOB = OwnerData("alice", "mine"), OwnerData("zqbob", "zq")
 
 
 @asynccontextmanager
-async def open_planted(*owners: OwnerData, **harness: Any) -> AsyncIterator[Api]:
+async def open_planted(*owners: OwnerData, **options: Any) -> AsyncIterator[Api]:
     """Open a node on which all owners have the same kinds of data, and administrators have data of their own."""
     common = CommonConfig(
         rate_limit_enabled=True,
@@ -117,7 +117,7 @@ async def open_planted(*owners: OwnerData, **harness: Any) -> AsyncIterator[Api]
             Plugin(name="plug", path=Path("/zqpath/plugin"), checksum="zqchecksum", env={"ZQVARIABLE": "zqhidden"}),
         ),
     )
-    async with open_api(common=common, **harness) as api, audited(api):
+    async with open_api(common=common, **options) as api, audited(api):
         with_limits(api.services.settings, "letsencrypt")
         api.harness.ca.said = replace(api.harness.ca.said, account="https://ca.test/ouraccount")
         api.services.issuer_health.record_check("test", None)

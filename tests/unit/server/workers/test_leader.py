@@ -17,15 +17,15 @@ from tests.unit.server.services.state.snapshots import storage_with_snapshot
 
 
 async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_clock: trio.testing.MockClock) -> None:
-    async with open_cleaning() as harness:
-        await put(harness.storage, WEB, secret(5), secret(60))
-        async with run_in_background(lambda: harness.cleanup(1)):
+    async with open_cleaning() as cleaning:
+        await put(cleaning.storage, WEB, secret(5), secret(60))
+        async with run_in_background(lambda: cleaning.cleanup(1)):
             await trio.sleep(59)
-            assert harness.revoked == []
+            assert cleaning.revoked == []
             await trio.sleep(2)
-            assert (len(harness.revoked), await harness.destroyed()) == (1, [])
+            assert (len(cleaning.revoked), await cleaning.destroyed()) == (1, [])
             await trio.sleep(3600)
-            assert await harness.destroyed() == [1]
+            assert await cleaning.destroyed() == [1]
 
 
 @pytest.mark.parametrize(
@@ -38,9 +38,9 @@ async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_
     ],
 )
 async def test_new_leader_continues_the_previous_cleanup_schedule(ago: timedelta, waits: float) -> None:
-    async with open_cleaning() as harness:
-        harness.harness.cluster.put("cleanup", str(to_unix_milliseconds(harness.clock.at - ago)).encode())
-        assert harness.cleanup.initial_delay_seconds() == waits
+    async with open_cleaning() as cleaning:
+        cleaning.harness.cluster.put("cleanup", str(to_unix_milliseconds(cleaning.clock.at - ago)).encode())
+        assert cleaning.cleanup.initial_delay_seconds() == waits
 
 
 async def test_deletions_are_retained_after_a_snapshot_start_until_reconciliation_ends(

@@ -10,7 +10,7 @@ from acme_manager.domain.hosts.host_report import (
     ServedCertificateProbe,
 )
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
-from tests.unit.server.access import harness as scenes
+from tests.unit.server.access import harness
 
 SERVED = ServedCertificateProbe(ok=True)
 
@@ -85,7 +85,7 @@ async def test_merged_certificate_has_no_outage():
 async def test_short_list_points_to_failed_first_requests():
     async with open_cli() as cli:
         assert "has failed" not in await cli.text("certificate list")
-        await scenes.given_failed_request(cli.scene)
+        await harness.given_failed_request(cli.scene)
         command = (await cli.run("certificate list")).stderr.partition("run: acme-manager ")[2]
         assert "failed.shop.example" in command
         assert "the CA refuses" in await cli.text(command, expect=4)

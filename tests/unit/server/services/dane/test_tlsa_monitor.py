@@ -101,10 +101,10 @@ class MailServer:
 
 
 @asynccontextmanager
-async def mail_server(**harness):
+async def mail_server(**options):
     """A certificate whose agent checks port 25."""
     dns = MemoryLookup({})
-    async with open_api(lookup=dns, **harness) as api:
+    async with open_api(lookup=dns, **options) as api:
         certificate = (await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN))).certificate
         installed = InstalledCertificate(
             issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"

@@ -44,11 +44,11 @@ LATER = END + timedelta(days=90)
 
 @asynccontextmanager
 async def seeing(
-    storage: MemoryStorage | None = None, **harness: bool
+    storage: MemoryStorage | None = None, **options: bool
 ) -> AsyncIterator[tuple[Harness, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
-    async with open_harness(storage, clock=clock, **harness) as opened:
-        yield opened, opened.services.activity.discovery, clock
+    async with open_harness(storage, clock=clock, **options) as harness:
+        yield harness, harness.services.activity.discovery, clock
 
 
 async def states(

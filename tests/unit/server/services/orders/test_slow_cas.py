@@ -63,7 +63,7 @@ async def request_retry_after(harness: Harness, within: float = 31) -> float:
 async def test_callers_get_a_timely_response_and_an_identical_request_joins_the_order(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca = FakeCa(habits=CaQuirks(processing=100))
+    ca = FakeCa(quirks=CaQuirks(processing=100))
 
     async def slow(key: str, *args: Any, **how: Any) -> int:
         await trio.sleep(40 if key == f"certificates/{EXAMPLE.key}" else 0)
@@ -75,7 +75,7 @@ async def test_callers_get_a_timely_response_and_an_identical_request_joins_the_
         assert 1 <= await request_retry_after(harness) <= 10
         assert harness.services.activity.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == RUNNING
         assert 1 <= await request_retry_after(harness) <= 10
-        ca.habits = CaQuirks()
+        ca.quirks = CaQuirks()
         with capture_logs() as logs:
             await harness.certificates.request(ALICE, certificate_params(domain="quick.example"))  # its slot is free
             await trio.sleep(30)
@@ -89,7 +89,7 @@ async def test_callers_get_a_timely_response_and_an_identical_request_joins_the_
 
 
 async def test_an_agent_that_signs_its_csr_again_joins_its_order_too(autojump_clock: MockClock) -> None:
-    ca, key = FakeCa(habits=CaQuirks(processing=3 * HOUR)), generate_private_key(KeyType.EC256)
+    ca, key = FakeCa(quirks=CaQuirks(processing=3 * HOUR)), generate_private_key(KeyType.EC256)
     storage = MemoryStorage(FixedClock())
     async with open_test_issuer(ca) as issuer:
         for _ in range(2):
@@ -102,7 +102,7 @@ async def test_an_agent_that_signs_its_csr_again_joins_its_order_too(autojump_cl
 
 
 async def test_joining_caller_does_not_wait_during_ca_retry_after(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(processing=3000), order_headers={"Retry-After": "1800"})
+    ca = FakeCa(quirks=CaQuirks(processing=3000), order_headers={"Retry-After": "1800"})
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         await request_retry_after(harness)
         before = trio.current_time()
@@ -116,7 +116,7 @@ async def test_joining_caller_does_not_wait_during_ca_retry_after(autojump_clock
 async def test_an_order_under_way_goes_on_under_the_next_leader(
     autojump_clock: MockClock, validating: float | None
 ) -> None:
-    ca = FakeCa(habits=CaQuirks(validated=validating is None, validating=validating or 0, processing=3 * HOUR))
+    ca = FakeCa(quirks=CaQuirks(validated=validating is None, validating=validating or 0, processing=3 * HOUR))
     storage = MemoryStorage(FixedClock())
     async with open_test_issuer(ca) as issuer:
         for behind in ({}, {}, {"status": "ready"}):
@@ -132,14 +132,14 @@ async def test_an_order_under_way_goes_on_under_the_next_leader(
 
 
 async def test_validation_lasting_hours_continues_with_its_response_published(autojump_clock: MockClock) -> None:
-    ca, storage = FakeCa(habits=CaQuirks(validating=5 * HOUR, processing=HOUR)), MemoryStorage(FixedClock())
+    ca, storage = FakeCa(quirks=CaQuirks(validating=5 * HOUR, processing=HOUR)), MemoryStorage(FixedClock())
     async with open_test_issuer(ca, max_orders=1) as issuer:
         async with open_harness(storage, ca=issuer) as harness:  # type: ignore[arg-type]
             assert 1 <= await request_retry_after(harness, within=240) <= 60
             for _ in range(3):
                 await trio.sleep(HOUR)
                 assert len(responses(harness)) == 1
-            ca.habits = CaQuirks()
+            ca.quirks = CaQuirks()
             await harness.certificates.request(ALICE, certificate_params(domain="quick.example"))  # its slot is free
         async with open_harness(storage, ca=issuer) as harness:  # type: ignore[arg-type]
             await trio.sleep(HOUR)
@@ -251,7 +251,7 @@ async def test_conflicting_challenges_are_presented_sequentially(
 
 async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(autojump_clock: MockClock) -> None:
     async with (
-        open_test_issuer(FakeCa(habits=CaQuirks(validating=HOUR, processing=HOUR))) as issuer,
+        open_test_issuer(FakeCa(quirks=CaQuirks(validating=HOUR, processing=HOUR))) as issuer,
         open_harness(ca=issuer) as harness,  # type: ignore[arg-type]
     ):
         await harness.certificates.begin_request(ALICE, certificate_params())
@@ -264,7 +264,7 @@ async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(auto
 async def test_slow_dns_provider_continues_in_the_background(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca, solver = FakeCa(habits=CaQuirks(validating=HOUR)), SlowSolver()
+    ca, solver = FakeCa(quirks=CaQuirks(validating=HOUR)), SlowSolver()
     async with open_test_issuer(ca, max_orders=1) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         monkeypatch.setattr(harness.base.issuers, "_dns_solver", lambda _name, _owner: solver)
         slow = certificate_params(dns_challenge="slow")
@@ -282,7 +282,7 @@ async def test_slow_dns_provider_continues_in_the_background(
 async def test_callers_get_a_timely_response_even_if_dns_leaves_only_seconds_for_the_ca(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca, solver = FakeCa(habits=CaQuirks(validating=HOUR), order_headers={"Retry-After": "86400"}), SlowSolver()
+    ca, solver = FakeCa(quirks=CaQuirks(validating=HOUR), order_headers={"Retry-After": "86400"}), SlowSolver()
     solver.takes = 236
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         monkeypatch.setattr(harness.base.issuers, "_dns_solver", lambda _name, _owner: solver)
@@ -291,7 +291,7 @@ async def test_callers_get_a_timely_response_even_if_dns_leaves_only_seconds_for
 
 
 async def test_temporary_ca_outage_does_not_lose_an_order_in_validation(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(validating=2 * HOUR))
+    ca = FakeCa(quirks=CaQuirks(validating=2 * HOUR))
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         await request_retry_after(harness, within=240)
         ca.always, before = (lambda _: httpx.Response(503, headers={"Retry-After": "1200"})), len(ca.requests)
@@ -304,7 +304,7 @@ async def test_temporary_ca_outage_does_not_lose_an_order_in_validation(autojump
 
 
 async def test_a_fallback_takes_over_from_a_ca_that_validates_too_slowly(autojump_clock: MockClock) -> None:
-    slow, second = FakeCa(habits=CaQuirks(validating=HOUR)), MemoryCa()
+    slow, second = FakeCa(quirks=CaQuirks(validating=HOUR)), MemoryCa()
     second.said = IssuerMetadata(caa_identities=("b.test",), account="https://b.test/account/1")
     async with (
         open_test_issuer(slow) as issuer,
@@ -318,7 +318,7 @@ async def test_a_fallback_takes_over_from_a_ca_that_validates_too_slowly(autojum
 async def test_caller_joining_while_the_certificate_is_stored_gets_the_storage_error(
     autojump_clock: MockClock,
 ) -> None:
-    async with open_test_issuer(FakeCa(habits=CaQuirks(processing=60))) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
+    async with open_test_issuer(FakeCa(quirks=CaQuirks(processing=60))) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         await request_retry_after(harness)
         harness.storage.down = StorageUnavailable("sealed")
         await trio.sleep(40)
@@ -340,7 +340,7 @@ async def test_slow_ca_neither_fails_a_renewal_nor_blocks_others(autojump_clock:
         names = [f"n{number}.example" for number in range(4)]
         for name in names:
             await renewing.harness.certificates.request(ALICE, certificate_params(domain=name, renewal_days="60"))
-        ca.habits, ca.today = CaQuirks(processing=5 * HOUR), NOW + timedelta(days=30)
+        ca.quirks, ca.today = CaQuirks(processing=5 * HOUR), NOW + timedelta(days=30)
         nursery.start_soon(renewing.run)
         await trio.sleep(30 * 24 * HOUR + 2 * HOUR)
         assert counted(ca) == (8, 8)
@@ -361,7 +361,7 @@ async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         if left is not None:
             await harness.certificates.request(ALICE, certificate_params())
-        ca.habits = CaQuirks(processing=1000 * DAY)
+        ca.quirks = CaQuirks(processing=1000 * DAY)
         with pytest.raises(OrderInProgress):
             await (
                 harness.certificates.request(ALICE, certificate_params())
@@ -371,7 +371,7 @@ async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
         with pytest.raises(IssuerUnavailable, match="the order timed out"):
             await harness.certificates.wait_for_order(EXAMPLE)
         assert elapsed() == pytest.approx(max_wait * DAY, abs=HOUR)
-        ca.habits, before = CaQuirks(), counted(ca)
+        ca.quirks, before = CaQuirks(), counted(ca)
         await (
             harness.certificates.request(ALICE, certificate_params())
             if left is None
@@ -398,12 +398,12 @@ async def test_manual_request_replaces_an_order_stalled_for_an_hour(autojump_clo
     ca = FakeCa(today=NOW)
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         first = await harness.certificates.request(ALICE, certificate_params())
-        ca.habits = CaQuirks(processing=1000 * DAY)
+        ca.quirks = CaQuirks(processing=1000 * DAY)
         for orders in (2, 2, 3):
             await harness.certificates.begin_renewal(None, EXAMPLE)
             await trio.sleep(0.6 * HOUR)
             assert counted(ca) == (orders, orders)
-        ca.habits = CaQuirks()
+        ca.quirks = CaQuirks()
         await trio.sleep(HOUR)
         await harness.certificates.begin_renewal(ALICE, EXAMPLE)
         await trio.sleep(60)
@@ -419,7 +419,7 @@ async def test_labels_can_be_changed_while_an_order_is_under_way(
     ca = FakeCa(today=NOW)
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         first = await harness.certificates.request(ALICE, certificate_params(labels="env=test", renewal_days="20"))
-        ca.habits = CaQuirks(processing=HOUR)
+        ca.quirks = CaQuirks(processing=HOUR)
         with pytest.raises(OrderInProgress):
             await harness.certificates.renew(EXAMPLE, "test")
         await harness.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="20"))
@@ -434,7 +434,7 @@ async def test_labels_can_be_changed_while_an_order_is_under_way(
 
 
 async def test_other_labels_for_a_certificate_under_way_place_no_second_order(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(processing=HOUR))
+    ca = FakeCa(quirks=CaQuirks(processing=HOUR))
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         await request_retry_after(harness)
         with pytest.raises(OrderInProgress):
@@ -445,7 +445,7 @@ async def test_other_labels_for_a_certificate_under_way_place_no_second_order(au
 
 
 async def test_a_request_that_only_waits_for_its_ca_can_be_dismissed(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=CaQuirks(processing=3 * HOUR))
+    ca = FakeCa(quirks=CaQuirks(processing=3 * HOUR))
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
         await request_retry_after(harness)
         with pytest.raises(OperationInProgress):

@@ -95,30 +95,30 @@ async def open_renewing(
     storage: MemoryStorage | None = None,
     limits: str = "",
     clock: MovingClock | None = None,
-    **harness: Any,
+    **options: Any,
 ) -> AsyncIterator[Renewing]:
     """Set up a leader; the caller starts `run`. `limits` names a rate limit preset that replaces the fake budget."""
     clock = clock or MovingClock()
-    async with open_harness(storage or MemoryStorage(clock), common=common, clock=clock, **harness) as opened:
-        ca = opened.ca
+    async with open_harness(storage or MemoryStorage(clock), common=common, clock=clock, **options) as harness:
+        ca = harness.ca
         ca.now = clock.now
         ca.said = IssuerMetadata(renewal_info=ari)
         registry, room = CollectorRegistry(), FakeBudget()
         metrics = worker_metrics(registry)
-        settings, state = opened.base.context.settings, opened.state
+        settings, state = harness.base.context.settings, harness.state
         if limits:
             with_limits(settings, limits)
         plans = RenewalPlanner(state, settings, clock)
         renewal_metrics = RenewalMetrics(registry)
-        moved = partial(record_moved_window, opened.base.ring, clock, renewal_metrics.windows_moved)
+        moved = partial(record_moved_window, harness.base.ring, clock, renewal_metrics.windows_moved)
         crl_checkers = list[CrlRevocationChecker]()
         renewals = RenewalScheduler(
             state=state,
             plans=plans,
-            ari=AriPoller(state, opened.issuing.store, opened.base.issuers, clock, moved),
+            ari=AriPoller(state, harness.issuing.store, harness.base.issuers, clock, moved),
             is_awaiting_crl=lambda key: any(checker.is_awaiting_crl(key) for checker in crl_checkers),
-            certificates=opened.certificates,
-            budgets=opened.budgets if limits else room,
+            certificates=harness.certificates,
+            budgets=harness.budgets if limits else room,
             settings=settings,
             clock=clock,
             metrics=renewal_metrics,
@@ -128,7 +128,7 @@ async def open_renewing(
             6 * HOUR, "renewal", renewals.run_once, renewals.wakeup
         )
         yield Renewing(
-            harness=opened,
+            harness=harness,
             ca=ca,
             renewals=renewals,
             plans=plans,

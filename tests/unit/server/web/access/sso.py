@@ -57,9 +57,9 @@ class SsoSite:
 
 
 @asynccontextmanager
-async def open_sso_site(config: OidcConfig = OIDC, outside: str = OUTSIDE, **harness: Any) -> AsyncIterator[SsoSite]:
+async def open_sso_site(config: OidcConfig = OIDC, outside: str = OUTSIDE, **options: Any) -> AsyncIterator[SsoSite]:
     provider = FakeProvider()
-    async with open_api(replaced={"access.oidc": OidcClientCache(FixedClock(), provider)}, **harness) as api:
+    async with open_api(replaced={"access.oidc": OidcClientCache(FixedClock(), provider)}, **options) as api:
         configure(api, oidc=config, external_url=outside)
         yield SsoSite(api, provider, Browser(api))
 

@@ -12,7 +12,7 @@ from acme_manager.common.errors import IssuanceFailed, IssuerUnavailable
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from tests.unit.admin_cli.cli import Cli
-from tests.unit.server.access import harness as given
+from tests.unit.server.access import harness
 from tests.unit.server.access.caller import Caller
 from tests.unit.server.access.harness import DOMAIN, Scene, open_scene
 from tests.unit.server.access.principals import Principal
@@ -115,7 +115,7 @@ async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_p
 
     with capture_logs():
         async with (
-            open_scene(tmp_path, given.given_failed_request) as scene,
+            open_scene(tmp_path, harness.given_failed_request) as scene,
             serving(scene.acme_test_server.http.app) as server,
         ):
             cli = Cli(scene, server.url)

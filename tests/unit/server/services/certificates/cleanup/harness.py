@@ -70,10 +70,10 @@ class Cleaning:
 
 @asynccontextmanager
 async def open_cleaning(
-    storage: MemoryStorage | None = None, *, last_version: bool = False, **harness: Any
+    storage: MemoryStorage | None = None, *, last_version: bool = False, **options: Any
 ) -> AsyncIterator[Cleaning]:
     clock = MovableClock()
     flags = Flags(cleanup=True, cleanup_cert_revoke_last_version=last_version)
-    async with open_harness(storage or MemoryStorage(clock), clock=clock, flags=flags, **harness) as opened:
-        opened.base.collections.open(USAGE_START).table.put("", 0)  # no download of the samples is lost
-        yield Cleaning(opened, opened.services.cleanup, clock)
+    async with open_harness(storage or MemoryStorage(clock), clock=clock, flags=flags, **options) as harness:
+        harness.base.collections.open(USAGE_START).table.put("", 0)  # no download of the samples is lost
+        yield Cleaning(harness, harness.services.cleanup, clock)
