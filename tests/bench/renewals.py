@@ -37,7 +37,7 @@ async def _measure(clock: MockClock, certificates: int, rounds: int) -> None:
     async with open_renewing() as renewing:
         state = renewing.harness.state
         renewals = renewing.renewals
-        renewing.room.full = 3600.0, "this is about looking, and not about ordering"
+        renewing.budget.full = 3600.0, "this is about looking, and not about ordering"
         for number in range(certificates):
             _add(state, number, certificates)
         gc.collect()

@@ -6,20 +6,16 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 import attrs
-from prometheus_client import CollectorRegistry
 
-from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.config.model import CommonConfig, Flags
 from acme_manager.common.ports.clock import Clock
-from acme_manager.server.services.renewal.ari import AriPoller
-from acme_manager.server.services.renewal.plans import RenewalPlanner
-from acme_manager.server.services.renewal.renewals import RenewalMetrics, RenewalScheduler
-from acme_manager.server.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
+from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.server.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, PLAIN
-from tests.unit.server.services.harness import Harness, open_harness, with_limits, worker_metrics, worker_runs
+from tests.unit.server.services.harness import Harness, open_harness, with_limits
 
 # Seconds. By default (-check-renewal-interval), both are half an hour, which would be most of the cost: rounds in which
 # nothing is due. What is due rings a bell.
@@ -34,12 +30,11 @@ class Node:
     seat: Seat
     harness: Harness
     run_term: LeaderTermRunner
-    registry: CollectorRegistry
 
     @property
     def failed_rounds(self) -> float:
         """Rounds of renewals that ended with an error."""
-        return self.registry.get_sample_value("acme_manager_worker_failures_total", {"worker": "renewal"}) or 0
+        return self.harness.registry.get_sample_value("acme_manager_worker_failures_total", {"worker": "renewal"}) or 0
 
 
 @asynccontextmanager
@@ -47,7 +42,7 @@ async def open_node(
     name: str, shared: SingleNode, storage: MemoryStorage, clock: Clock, cas: Mapping[str, SimulatedCa]
 ) -> AsyncIterator[Node]:
     """Create a node that is not the leader yet."""
-    seat, registry = Seat(name, shared), CollectorRegistry()
+    seat = Seat(name, shared)
     common = CommonConfig(rate_limit_enabled=True, rate_limit_max_requests=20)
     async with open_harness(
         storage,
@@ -56,32 +51,23 @@ async def open_node(
         common=common,
         ca=cas[PLAIN],
         fallback={ARI: cas[ARI]},
+        flags=Flags(check_renewal_interval=_INTERVAL),
         lead=False,
         load=False,
     ) as harness:
         settings, state = harness.base.context.settings, harness.state
         for issuer in cas:
             with_limits(settings, "letsencrypt", issuer)
-        renewals = RenewalScheduler(
-            state=state,
-            plans=RenewalPlanner(state, settings, clock),
-            ari=AriPoller(state, harness.issuing.store, harness.base.issuers, clock, lambda _issuer: None),
-            is_awaiting_crl=lambda _key: False,
-            certificates=harness.certificates,
-            budgets=harness.budgets,
-            settings=settings,
-            clock=clock,
-            metrics=RenewalMetrics(registry),
-            interval=_INTERVAL,
-        )
-        snapshot, leading = harness.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
+        renewals = harness.services.renewal.scheduler
+        snapshot = harness.reconciler.snapshot
+        leading = harness.base.tasks.on_leader
         renew = leading.make_periodic_loop(_INTERVAL, "renewal", renewals.run_once, renewals.wakeup)
         run_term = LeaderTermRunner(
             cluster=seat,
             state=state,
             jobs=harness.jobs,
             reconciler=harness.reconciler,
-            worker_runs=worker_runs(),
+            worker_runs=harness.base.tasks.runs,
             on_reconciled=lambda _term: None,
             reconcile_interval=_RECONCILE_INTERVAL_SECONDS,
             background_loops=(
@@ -91,4 +77,4 @@ async def open_node(
                 leading.make_periodic_loop(_INTERVAL, "storage picture", snapshot.update_if_worthwhile),
             ),
         )
-        yield Node(seat=seat, harness=harness, run_term=run_term, registry=registry)
+        yield Node(seat=seat, harness=harness, run_term=run_term)

@@ -8,6 +8,7 @@ from typing import Any
 
 import attrs
 import trio
+from prometheus_client import CollectorRegistry
 
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind
@@ -16,7 +17,7 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.server.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
-from acme_manager.server.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
+from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.renewal.harness import Renewing, open_renewing
 
@@ -24,6 +25,7 @@ from tests.unit.server.services.renewal.harness import Renewing, open_renewing
 @attrs.frozen(kw_only=True)
 class Operating:
     renewing: Renewing
+    runner_registry: CollectorRegistry
 
     @property
     def certificates(self) -> Sequence[Certificate]:
@@ -35,7 +37,7 @@ class Operating:
         return [reason for _, reason in self.renewing.ca.revoked]
 
     def items(self, id: str, state: str) -> float | None:
-        return self.renewing.counted("acme_manager_operation_items", operation=id, state=state)
+        return self.runner_registry.get_sample_value("acme_manager_operation_items", {"operation": id, "state": state})
 
     async def make(self, count: int, **changes: Any) -> list[Certificate]:
         """Issue certificates that predate any operation."""
@@ -80,11 +82,12 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
         if hosts_known:
             with harness.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
                 pass
-        runner = make_runner(harness, renewing.renewals, renewing.registry)
-        leading = WorkerGroup(renewing.metrics, leader_only=True)
+        registry = CollectorRegistry()
+        runner = make_runner(harness, renewing.renewals, registry)
+        leading = harness.base.tasks.on_leader
         work = leading.make_periodic_loop(60.0, "operations", runner.check_open_operations, runner.wakeup)
         carry_out = wrap_loop_in_context(runner.run_during_leader_term, work)
         revoke_later = harness.issuing.open_orders.revocations.unrevoked.run_once
         later = leading.make_periodic_loop(60.0, "revocations", revoke_later)
         async with run_in_background(*((renewing.run, carry_out, later) if run else ())):
-            yield Operating(renewing=renewing)
+            yield Operating(renewing=renewing, runner_registry=registry)

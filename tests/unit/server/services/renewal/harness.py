@@ -5,29 +5,23 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any
 
 import attrs
 import trio
-from prometheus_client import CollectorRegistry
 
-from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.config.model import CommonConfig, Flags
 from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.domain.limits.ca_budget import PlannedOrder
-from acme_manager.server.services.renewal.ari import AriPoller, record_moved_window
-from acme_manager.server.services.renewal.crls import CrlRevocationChecker
 from acme_manager.server.services.renewal.plans import RenewalPlanner
-from acme_manager.server.services.renewal.renewals import RenewalMetrics, RenewalScheduler
+from acme_manager.server.services.renewal.renewals import RenewalScheduler
 from acme_manager.server.services.runtime.background_tasks import (
     Loop,
-    WorkerGroup,
-    WorkerRunTracker,
     wrap_loop_in_context,
 )
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.server.services.harness import NOW, Harness, open_harness, with_limits, worker_metrics
+from tests.unit.server.services.harness import NOW, Harness, open_harness, with_limits
 
 HOUR = 3600.0
 DAY = 24 * HOUR
@@ -73,18 +67,15 @@ class Renewing:
     ca: MemoryCa
     renewals: RenewalScheduler
     plans: RenewalPlanner
-    room: FakeBudget
-    registry: CollectorRegistry
-    metrics: WorkerRunTracker
+    budget: FakeBudget
     run: Loop
-    crl_checkers: list[CrlRevocationChecker]  # renewals wait for the checkers that a test adds
 
     @property
     def failed_rounds(self) -> float | None:
         return self.counted("acme_manager_worker_failures_total", worker="renewal")
 
     def counted(self, name: str, **labels: str) -> float | None:
-        return self.registry.get_sample_value(name, labels)
+        return self.harness.registry.get_sample_value(name, labels)
 
 
 @asynccontextmanager
@@ -99,42 +90,27 @@ async def open_renewing(
 ) -> AsyncIterator[Renewing]:
     """Set up a leader; the caller starts `run`. `limits` names a rate limit preset that replaces the fake budget."""
     clock = clock or MovingClock()
-    async with open_harness(storage or MemoryStorage(clock), common=common, clock=clock, **options) as harness:
+    flags = Flags(cleanup=True, check_renewal_interval=6 * HOUR)
+    async with open_harness(
+        storage or MemoryStorage(clock), common=common, clock=clock, flags=flags, **options
+    ) as harness:
         ca = harness.ca
         ca.now = clock.now
         ca.said = IssuerMetadata(renewal_info=ari)
-        registry, room = CollectorRegistry(), FakeBudget()
-        metrics = worker_metrics(registry)
-        settings, state = harness.base.context.settings, harness.state
+        renewals = harness.services.renewal.scheduler
+        budget = FakeBudget()
         if limits:
-            with_limits(settings, limits)
-        plans = RenewalPlanner(state, settings, clock)
-        renewal_metrics = RenewalMetrics(registry)
-        moved = partial(record_moved_window, harness.base.ring, clock, renewal_metrics.windows_moved)
-        crl_checkers = list[CrlRevocationChecker]()
-        renewals = RenewalScheduler(
-            state=state,
-            plans=plans,
-            ari=AriPoller(state, harness.issuing.store, harness.base.issuers, clock, moved),
-            is_awaiting_crl=lambda key: any(checker.is_awaiting_crl(key) for checker in crl_checkers),
-            certificates=harness.certificates,
-            budgets=harness.budgets if limits else room,
-            settings=settings,
-            clock=clock,
-            metrics=renewal_metrics,
-            interval=6 * HOUR,
-        )
-        renew = WorkerGroup(metrics, leader_only=True).make_periodic_loop(
-            6 * HOUR, "renewal", renewals.run_once, renewals.wakeup
+            with_limits(harness.services.settings, limits)
+        else:
+            renewals._budgets = budget
+        renew = harness.base.tasks.on_leader.make_periodic_loop(
+            flags.check_renewal_interval, "renewal", renewals.run_once, renewals.wakeup
         )
         yield Renewing(
             harness=harness,
             ca=ca,
             renewals=renewals,
-            plans=plans,
-            room=room,
-            crl_checkers=crl_checkers,
-            registry=registry,
-            metrics=metrics,
+            plans=harness.services.renewal.plans,
+            budget=budget,
             run=wrap_loop_in_context(renewals.leadership_term, renew),
         )

@@ -17,7 +17,6 @@ from acme_manager.common.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.common.ports.issuance import RenewalInfo
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import StoredCertificate
-from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.renewal.crls import CrlRevocationChecker
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.services.bulk_operations.harness import open_operating
@@ -38,14 +37,8 @@ def worker(
         fetched.append(f"{config.name} {url}")
         return answer()
 
-    harness = renewing.harness
-    checker = CrlRevocationChecker(
-        deps=harness.base,
-        revoked=RevokedSerials(harness.base),
-        result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
-        fetch=fetch,
-    )
-    renewing.crl_checkers.append(checker)
+    checker = renewing.harness.services.renewal.crls
+    object.__setattr__(checker, "fetch", fetch)  # the checker is frozen
     return checker
 
 

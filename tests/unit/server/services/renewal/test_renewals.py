@@ -283,17 +283,17 @@ async def test_exhausted_budget_defers_renewals_and_names_the_limit(
             await renewing.harness.certificates.request(
                 ALICE, certificate_params(domain=f"{number}.example", renewal_days="30")
             )
-        renewing.room.full = (HOUR, "300 new orders per 3h for this account")
+        renewing.budget.full = (HOUR, "300 new orders per 3h for this account")
         nursery.start_soon(renewing.run)
         await trio.sleep(60 * DAY + 1800)
         assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 3
         for key, certificate in renewing.harness.state.certificates.items():
             state = renewing.harness.state.get_renewal_state(certificate)
             assert (state.waits_for, state.failures) == ("300 new orders per 3h for this account", 0), key
-        budget_checks = renewing.room.query_count
+        budget_checks = renewing.budget.query_count
         await trio.sleep(HOUR)
-        assert renewing.room.query_count == budget_checks + 1  # one for all renewals that wait for the same limit
-        renewing.room.full = (0.0, "")
+        assert renewing.budget.query_count == budget_checks + 1  # one for all renewals that wait for the same limit
+        renewing.budget.full = (0.0, "")
         await trio.sleep(HOUR)
         assert {certificate.renewal_count for _, certificate in renewing.harness.state.certificates.items()} == {1}
         assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 0
@@ -600,7 +600,7 @@ async def test_urgent_renewal_is_tried_without_budget_if_a_fallback_exists(autoj
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         await renewing.harness.certificates.request(ALICE, certificate_params())
-        renewing.room.full = (HOUR, "a limit")
+        renewing.budget.full = (HOUR, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(80 * DAY)
         assert current_certificate(renewing).renewal_count == 0
@@ -614,7 +614,7 @@ async def test_long_wait_for_budget_ends_when_the_renewal_becomes_urgent(autojum
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
         stored = await renewing.harness.certificates.request(ALICE, certificate_params())
-        renewing.room.full = (7 * DAY, "a limit")
+        renewing.budget.full = (7 * DAY, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(143 * HOUR)
         assert current_certificate(renewing) == stored.certificate
@@ -629,7 +629,7 @@ async def test_each_renewal_stops_waiting_for_budget_at_its_own_urgency(autojump
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
         await renewing.harness.certificates.request(ALICE, certificate_params())
-        renewing.room.full = (3 * DAY, "a limit")
+        renewing.budget.full = (3 * DAY, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(20 * HOUR)
         await renewing.harness.certificates.request(ALICE, certificate_params(domain="later.example"))

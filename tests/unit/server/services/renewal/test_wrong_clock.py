@@ -93,10 +93,10 @@ async def test_future_failure_recorded_by_another_leader_is_cleared(
 
 async def test_budget_wait_during_clock_error_does_not_last_a_year(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
-        renewing.room.full = (HOUR, "300 new orders per 3h for this account")
+        renewing.budget.full = (HOUR, "300 new orders per 3h for this account")
         async with wrong_for_a_minute(renewing, YEAR):
             assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 1
-        renewing.room.full = (0.0, "")
+        renewing.budget.full = (0.0, "")
         await trio.sleep(75 * DAY)
         assert current_certificate(renewing).renewal_count == 1
 
