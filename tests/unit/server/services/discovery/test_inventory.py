@@ -172,9 +172,9 @@ async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (harness, seen, _):
         for host, leaf in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
             await seen.record_submission("alice", build_report(f"agent on {host}", (leaf, f"{host}:443")))
-        harness.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
-        await harness.services.activity.host_records.remove_hosts(
-            harness.services.activity.reports.reports_of_host("alice", "web1")
+        harness.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1"))
+        await harness.services.hosts.changes.remove_hosts(
+            harness.services.hosts.reports.reports_of_host("alice", "web1")
         )
         assert [*await states(seen)] == ["b"]
 

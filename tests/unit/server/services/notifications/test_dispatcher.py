@@ -95,7 +95,7 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
             has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
             for _ in range(6):
                 clock.at += timedelta(hours=1)
-                harness.services.activity.reports.accept_report(
+                harness.services.hosts.reports.accept_report(
                     "alice", AgentHostReport(host="web-1", certificates=(has,))
                 )
                 await make_dispatcher(harness, noted.append).send_due_notifications()  # each time another one

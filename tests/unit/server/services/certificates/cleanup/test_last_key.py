@@ -38,7 +38,7 @@ async def test_deleted_certificate_is_kept_while_a_host_reports_it():
             issuer="test", domain="example.com", fingerprint=stored.certificate.fingerprint
         )
         for certificates, destroyed in (((installed,), []), ((), [1])):
-            harness.services.activity.reports.accept_report(
+            harness.services.hosts.reports.accept_report(
                 "alice", AgentHostReport(host="web", certificates=certificates)
             )
             await cleaning.cleanup.run_once()

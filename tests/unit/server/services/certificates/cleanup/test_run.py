@@ -48,7 +48,7 @@ async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
     probe = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
     current = InstalledCertificate(issuer="test", domain="www.example.com", fingerprint="new")
     async with open_cleaning(await build_sample_storage(old, new)) as cleaning:
-        reports = cleaning.harness.services.activity.reports
+        reports = cleaning.harness.services.hosts.reports
         for has in (attrs.evolve(current, served=probe), attrs.evolve(current, fingerprint="old")):
             reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
             await cleaning.cleanup.run_once()
