@@ -12,6 +12,7 @@ from acme_manager.common.config.stored_dns_credentials import DnsCredentialsPara
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.server.cli.dns_commands import build_dns_provider_registry
 from tests.fakes.dns import MemoryLookup
+from tests.support.expected_errors import raises_invalid_field
 
 GOOGLE_KEY = {"type": "service_account", "token_uri": "https://oauth2.googleapis.com/token"}
 VALUES = {
@@ -52,7 +53,7 @@ def test_form_requires_its_secrets_and_accepts_no_other_variable(provider):
 
 @pytest.mark.parametrize("provider", ["exec", "acmedns", "acmesh", "lego", ""])
 def test_providers_that_need_programs_or_files_are_refused(provider):
-    with pytest.raises(InvalidRequest, match="'provider' must be one of"):
+    with raises_invalid_field("provider"):
         normalize(provider, {})
 
 

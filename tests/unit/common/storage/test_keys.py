@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import CertificateId
+from tests.support.expected_errors import raises_invalid_field
 
 UNNAMED = CertificateId("team", "letsencrypt", "*.example.com")
 NAMED = CertificateId("team", "letsencrypt", "example.com", "shop")
@@ -134,7 +135,7 @@ def test_unsafe_elements_are_refused_with_the_fields_name(bad: str) -> None:
 
 @pytest.mark.parametrize("name", ["..", "a/b", "\t"])
 def test_an_unsafe_name_is_refused(name: str) -> None:
-    with pytest.raises(InvalidRequest, match="'name'"):
+    with raises_invalid_field("name"):
         keys.build_certificate_path("c", CertificateId("o", name=name))
 
 

@@ -24,6 +24,7 @@ from acme_manager.domain.discovery.discovered import (
     parse_discovery_report,
 )
 from acme_manager.domain.times import SECONDS_PER_DAY
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.domain.discovery.samples import BEGIN, END, LEAF, make_certificate, pem, scan
 
 NOW = int(BEGIN.timestamp()) + 30 * SECONDS_PER_DAY
@@ -157,7 +158,7 @@ def test_invalid_report_is_rejected_with_field_path() -> None:
     )
     with pytest.raises(InvalidRequest, match="found/1/certificate"):
         parse_discovery_report(report, "alice", NOW)
-    with pytest.raises(InvalidRequest, match="missing 'by'"):
+    with raises_invalid_field("by"):
         parse_discovery_report(DiscoveryReport(), "alice", NOW)
     assert (
         parse_discovery_report(DiscoveryReport(by="x", found=report.found[:1]), "alice", int(END.timestamp()) + 1) == {}

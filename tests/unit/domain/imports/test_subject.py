@@ -5,8 +5,8 @@ import subprocess
 import pytest
 from cryptography import x509
 
-from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.imports.subject import parse_subject
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.imports.buyer import OWN_KEY
 
 
@@ -28,5 +28,5 @@ def test_subject_equals_that_of_openssl(subject, tmp_path):
 
 @pytest.mark.parametrize("subject", ["/O=Example A/S", "/C=USA", "/Company=Example", "/O=Example\\"])
 def test_malformed_subject_is_refused(subject):
-    with pytest.raises(InvalidRequest, match="invalid 'subject'"):
+    with raises_invalid_field("subject"):
         parse_subject(subject)

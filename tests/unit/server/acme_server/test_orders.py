@@ -28,6 +28,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.acme_server.harness import URL, csr_for, open_acme_test_server
+from tests.unit.server.acme_server.helpers import problem_type
 from tests.unit.server.services.harness import NOW, FixedClock, MovableClock
 
 
@@ -199,7 +200,7 @@ async def test_ip_address_order_requires_issuer_that_can_validate_it() -> None:
         client = await server.registered(domains=("192.0.2.*",))
         services = server.harness.services
         response, problem = await client.order("192.0.2.1")
-        assert (response.status_code, "not configured to validate these names" in problem["detail"]) == (403, True)
+        assert (response.status_code, problem_type(problem)) == (403, "rejectedIdentifier")
         services.issuers.replace_all({"test": ConfiguredIssuer(services.settings.issuers["test"], server.harness.ca)})
         order, chain = await client.certificate("192.0.2.1")
         assert names_in(chain) == {"192.0.2.1"}

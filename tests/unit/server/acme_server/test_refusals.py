@@ -90,7 +90,7 @@ async def test_weekly_order_limit_does_not_block_renewals() -> None:
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
         response, problem = await client.order("mail.example.com")
-        assert (response.status_code, "'alice' has a weekly order limit of 1" in problem["detail"]) == (429, True)
+        assert (response.status_code, problem_type(problem)) == (429, "rateLimited")
 
 
 async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,7 +137,7 @@ async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile
         _, order = await client.order("www.example.com")
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
         response, problem = await client.post(order["certificate"])
-        assert (response.status_code, "was revoked" in problem["detail"]) == (403, True)
+        assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert len(server.harness.state.certificates) == 1
 
 

@@ -33,7 +33,15 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.acme_server.jws import decode_base64url
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
-from tests.unit.server.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
+from tests.unit.server.acme_server.helpers import (
+    ari_id_of,
+    bearer,
+    leaf,
+    list_validity_at_ca,
+    problem_type,
+    replace_all,
+    revoke,
+)
 from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import MovableClock
 
@@ -264,7 +272,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             for name in (WWW, "mail.example.com"):
                 _, order = await client.order(name)
                 response, refusal = await client.post(order["finalize"], {"csr": csr_for(name, key=key)})
-                assert (response.status_code, "create another key" in refusal["detail"]) == (400, True)
+                assert (response.status_code, problem_type(refusal)) == (400, "badCSR")
             await client.certificate(WWW)
         elif case.made == "host":
             refused = await server.http.post("/api/v1/certificate/renew", json=payload, headers=headers)

@@ -16,6 +16,7 @@ from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry
 from acme_manager.server.dns.solver import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
+from tests.support.expected_errors import raises_dns_failure
 from tests.unit.server.dns.fakes import MemoryProvider
 from tests.unit.server.dns.samples import OFFLINE, challenge_records
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
@@ -83,7 +84,7 @@ async def test_outage_is_retried_for_half_of_order_timeout(
 
     provider.refuses = unavailable
     began = trio.current_time()
-    with trio.fail_after(100), pytest.raises(DnsFailed, match="database is locked"):
+    with trio.fail_after(100), raises_dns_failure("unavailable"):
         async with solver_factory.create_solver("memory").present(challenge_records("a", "b")):
             raise AssertionError("not reached")
     assert 30 < trio.current_time() - began < 60
@@ -113,7 +114,7 @@ async def test_retry_after_beyond_order_timeout_fails_immediately(
     for after in (0, 100):
         await trio.sleep(after)
         began = trio.current_time()
-        with trio.fail_after(100), pytest.raises(DnsFailed, match="database is locked") as caught:
+        with trio.fail_after(100), raises_dns_failure("unavailable") as caught:
             async with solver_factory.create_solver("memory").present(challenge_records("a")):
                 raise AssertionError("not reached")
         assert trio.current_time() - began < 6
@@ -125,7 +126,7 @@ async def test_permanent_error_is_not_retried(
     solver_factory: DnsSolverFactory, provider: BusyProvider, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: DnsFailed("the key is wrong", cause="credentials")
-    with pytest.raises(DnsFailed, match="the key is wrong"):
+    with raises_dns_failure("credentials"):
         async with solver_factory.create_solver("memory").present(challenge_records("a")):
             raise AssertionError("not reached")
     assert [call[0] for call in provider.calls] == ["put"]  # there is nothing to remove
@@ -140,7 +141,7 @@ async def test_nothing_is_ordered_while_the_provider_takes_no_records(
             raise AssertionError("not reached")
     async with open_harness() as harness:
         harness.base.issuers._dns_solver = solver_factory.create_solver
-        with pytest.raises(DnsFailed, match="database is locked") as caught:
+        with raises_dns_failure("unavailable") as caught:
             await harness.certificates.request(ALICE, certificate_params(dns_challenge="memory"))
         assert caught.value.retry_after == pytest.approx(300, abs=10)
         assert harness.ca.requests == []

@@ -14,6 +14,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.request_bodies import PreflightResult
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.socket_server import serving
@@ -67,7 +68,7 @@ async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
 async def test_refused_move_changes_nothing(monkeypatch):
     async with open_harness(fallback={"second": second_ca()}) as harness:
         move = certificate_params(move_to="second")
-        with pytest.raises(InvalidRequest, match="only to an update"):
+        with raises_invalid_field("move_to"):
             await harness.certificates.request(ALICE, move)
         before = (await harness.certificates.request(ALICE, certificate_params())).certificate
         with pytest.raises(NameNotAllowed):

@@ -93,7 +93,7 @@ async def test_only_the_administrator_manages_tokens(
 async def test_self_without_bearer_token_is_treated_as_id() -> None:
     async with open_api() as api:
         response = await api.client.get(f"{PATH}/self", headers=ADMIN)
-        assert (response.status_code, (await response.get_json())["error"]) == (404, "token ID 'self' not found")
+        assert (response.status_code, (await response.get_json())["type"]) == (404, "/problems/token-not-found")
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ async def test_owners_export_own_entries_with_formulas_escaped(autojump_clock: M
         assert (row["owner"], row["detail"]) == ("alice", "'=1+1")
         assert (await api.client.get(EXPORT)).status_code == 401
         rejected = await api.client.get(f"{EXPORT}?format=xml", headers=ADMIN)
-        assert (await rejected.get_json())["detail"] == "'format' must be one of csv, jsonl, not 'xml'"
+        assert (await rejected.get_json())["complaints"][0]["field"] == "format"
         assert await (await api.client.head(EXPORT, headers=ADMIN)).get_data() == b""
 
 

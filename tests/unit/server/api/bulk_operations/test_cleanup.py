@@ -46,4 +46,4 @@ async def test_cleanup_preview_requires_admin_and_reports_errors() -> None:
         api.harness.storage.down = StorageDenied("Vault denies list on secret/metadata/certificates")
         response = await api.client.get(PATH, headers=ADMIN)
         assert response.status_code == 503
-        assert "denies list on" in (await response.get_json())["detail"]
+        assert (await response.get_json())["type"] == "/problems/storage-denied"

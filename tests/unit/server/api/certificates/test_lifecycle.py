@@ -117,7 +117,7 @@ async def test_delete_accepts_all_spellings_of_revoke() -> None:
         ):
             assert (await client.post(PATH, json=REQUEST_BODY, headers=caller)).status_code == 201
             refused = await client.delete(f"{PATH}/test/example.com?revoke=ture", headers=caller)
-            assert (refused.status_code, (await refused.get_json())["error"]) == (400, "'revoke' must be true or false")
+            assert (refused.status_code, (await refused.get_json())["complaints"][0]["field"]) == (400, "revoke")
             assert (await client.delete(f"{PATH}/test/example.com{query}", headers=caller)).status_code == 204
             assert len(api.harness.ca.revoked) == revoked
 

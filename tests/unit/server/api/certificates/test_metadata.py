@@ -129,7 +129,7 @@ async def test_every_documented_sort_order_works(api: Api, sort: str) -> None:
 async def test_lookup_by_issuer_and_domain_reports_no_match(api: Api) -> None:
     response = await api.client.get(f"{PATH}?issuer=b&domain=web.example", headers=api.token())
     assert response.status_code == 404
-    assert (await response.get_json())["error"] == "certificate 'alice/b/web.example' not found"
+    assert (await response.get_json())["type"] == "/problems/certificate-not-found"
 
 
 async def test_versions_are_read_for_a_hundred_certificates_at_most(api: Api) -> None:

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.token import Scope
 from acme_manager.server.services.preflight.validation import check_certificate_name
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.api.socket_server import Follower
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -140,7 +140,7 @@ async def test_follower_does_not_store_report() -> None:
 
 
 def test_route_name_is_reserved_for_new_certificates() -> None:
-    with pytest.raises(InvalidRequest, match="is reserved for an API route"):
+    with raises_invalid_field("name"):
         check_certificate_name("reports")
 
 

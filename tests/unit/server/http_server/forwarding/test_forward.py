@@ -123,7 +123,7 @@ async def test_an_api_key_must_be_valid_on_both_the_follower_and_the_leader() ->
         assert "API Key not valid" in response.text
         for headers in (old_key, old_key | leader.api.token()):
             response = await client.post("/api/v1/token", json=token_params, headers=headers)
-            assert (response.status_code, response.json()["detail"]) == (401, "API Key not valid")
+            assert (response.status_code, response.json()["type"]) == (401, "/problems/not-authenticated")
 
 
 async def test_reads_need_no_leader() -> None:

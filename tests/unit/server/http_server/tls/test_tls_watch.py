@@ -47,8 +47,8 @@ def watch(harness: Harness, tls: TlsConfig, ring: SingleNode | None = None, **fl
     )
 
 
-async def get_alert_titles(harness: Harness) -> list[str]:
-    return [alert.title for alert in await compute_viewed_alerts(harness.services)]
+async def get_alert_codes(harness: Harness) -> list[str]:
+    return [alert.runbook_key for alert in await compute_viewed_alerts(harness.services)]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str,
                 assert await watched.check_tls_status() == {}
         assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
         assert harness.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
-        assert ("The API does not use TLS" in await get_alert_titles(harness)) is exposed
+        assert ("plain http" in await get_alert_codes(harness)) is exposed
 
 
 async def test_only_node_without_tls_reports_it_immediately() -> None:
@@ -92,7 +92,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         assert [
             (caller.owner, caller.program) for caller in api.harness.services.activity.plain_http.recent_callers()
         ] == [("alice", "acme-manager-client/0.1")]
-        assert "The server still accepts requests without TLS" in await get_alert_titles(api.harness)
+        assert "plain callers" in await get_alert_codes(api.harness)
         needs = api.harness.services.alerts.collector
         assert await compute_notified_alerts(needs, None) == {}, "people are at it"
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.common.errors import InvalidRequest, IssuerUnavailable
+from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
@@ -14,6 +14,7 @@ from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.alerts.notified_alerts import select_notified_alerts
 from acme_manager.server.services.hosts.reports.record import decode_host_report, encode_host_report
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.api.cluster.forecasts import api, clock, forecast, read_days_until_outage
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.web.browser import administrator
@@ -124,5 +125,5 @@ async def test_report_stored_by_an_earlier_release_has_no_crls():
     "time", ["", "soon", "2027-01-01T00:00:00", "0001-01-01T00:00:00Z", "9999-12-31T23:00:00-05:00"]
 )
 async def test_report_with_an_unusable_expiry_time_is_refused(api, time):
-    with pytest.raises(InvalidRequest, match="crls/0/next_update"):
+    with raises_invalid_field("crls/0/next_update"):
         report(api, InstalledCrl(issuer="test", this_update=format_rfc3339(NOW), next_update=time))

@@ -65,7 +65,7 @@ async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: Catal
             "alice", AgentHostReport(host="web-1", certificates=(has("a.example"),), undone=undone)
         )
         alerts = await compute_host_alerts(await list_hosts_needing_attention(shelf.hosts))
-        assert [alert.title for alert in alerts] == ["The agent on web-1 needs manual action"] * len(undone)
+        assert [alert.runbook_key for alert in alerts] == ["undone"] * len(undone)
         assert all("its work. Error: a.example: the configuration lists no" in alert.detail for alert in alerts)
 
 

@@ -38,6 +38,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.server.services.bulk_operations.harness import open_operating
 from tests.unit.server.services.certificates.helpers import csr_for
@@ -128,7 +129,7 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
         assert await owners("!alice", "!bob") == {"!carol"}
         assert await owners("!carol") == {"!carol"}
         for invalid_owners in (["!alcie"], ["!carol", "!alice"], ["!alice", "!bob", "!!carol"]):
-            with pytest.raises(InvalidRequest, match="excludes an owner"):
+            with raises_invalid_field("owners"):
                 await owners(*invalid_owners)
         with pytest.raises(InvalidRequest, match=r"parameter: '!alcie' excludes .*did you mean 'alice'"):
             await owners("!alcie")

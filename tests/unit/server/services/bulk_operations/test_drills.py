@@ -7,11 +7,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import attrs
-import pytest
 import trio
 
 from acme_manager.common.config.model import CommonConfig
-from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
@@ -19,6 +17,7 @@ from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, Renewa
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.bulk_operations.drills import sample_certificates_for_drill
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.bulk_operations.harness import Operating, open_operating
 from tests.unit.server.services.renewal.harness import DAY, HOUR
 
@@ -144,5 +143,5 @@ async def test_a_drill_with_nothing_to_replace_replaces_nothing(autojump_clock: 
         params = OperationParams(owners=("nobody",), share=5)
         preview = await operating.renewing.harness.operations.preview_operation(BulkOperationKind.REPLACE, params)
         assert preview.total == 0
-        with pytest.raises(InvalidRequest, match="only allowed for operations that replace"):
+        with raises_invalid_field("share"):
             await operating.renewing.harness.operations.list_selected_certificates(OperationParams(all=True, share=5))

@@ -24,6 +24,7 @@ from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.server.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.bulk_operations.harness import open_operating
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness, settings_with, unreachable_dns
 from tests.unit.server.services.orders.fallback_ca import failing, second_ca
@@ -144,7 +145,7 @@ async def test_invalid_or_premature_move_is_refused(autojump_clock: trio.abc.Clo
         for params, words in (({}, "none was given"), ({"to": "secnd"}, "did you mean 'second'")):
             with pytest.raises(InvalidRequest, match=words):
                 await operating.start("move", all=True, **params)
-        with pytest.raises(InvalidRequest, match="only allowed for operations that move"):
+        with raises_invalid_field("to"):
             await operating.start("renew", all=True, to="second")
         with pytest.raises(Conflict, match="until every node runs this version"):
             await operating.start("move", all=True, to="second")
@@ -248,5 +249,5 @@ async def test_preview_lists_changed_or_unsupported_validation_methods(
         certificate_params(domain="www.example", issuer="gone", san="more.example"),
     )
     assert check_certificate_params(ALICE, change, CommonConfig(), issuers, moved).san == "more.example"
-    with pytest.raises(InvalidRequest, match="invalid issuer 'gone'"):
+    with raises_invalid_field("issuer"):
         check_certificate_params(ALICE, change, CommonConfig(), issuers)

@@ -23,10 +23,12 @@ from acme_manager.common.errors import (
     CertificateNotFound,
     InvalidRequest,
     IssuanceFailed,
+    IssuanceTimedOut,
     IssuerUnavailable,
     NameNotAllowed,
     OperationInProgress,
     RecordTooLarge,
+    StillStarting,
     StorageUnavailable,
 )
 from acme_manager.common.ports.issuance import IssuanceStep
@@ -45,6 +47,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.issuance.harness import make_request
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import (
@@ -259,7 +262,7 @@ async def test_a_csr_for_other_names_is_refused() -> None:
 
 async def test_server_made_keys_can_be_forbidden() -> None:
     async with open_harness(common=CommonConfig(server_managed_keys=False)) as harness:
-        with pytest.raises(InvalidRequest, match="missing 'csr' parameter"):
+        with raises_invalid_field("csr"):
             await harness.certificates.request(ALICE, certificate_params())
 
 
@@ -328,7 +331,7 @@ async def test_update_previews_its_changes_and_revokes_with_the_given_reason() -
             "csr",
             "san",
         ]
-        with pytest.raises(InvalidRequest, match="set 'revoke' to true"):
+        with raises_invalid_field("reason"):
             await harness.certificates.update(ALICE, certificate_params(reason="superseded"))
         with pytest.raises(InvalidRequest, match="the compromised key"):
             await harness.certificates.update(ALICE, certificate_params(csr=csr, days=30, **leaked))
@@ -731,7 +734,7 @@ async def test_an_issuance_ends_at_its_time_limit(autojump_clock: trio.testing.M
         await trio.sleep(100)
 
     async with open_harness(before=before) as harness:
-        with pytest.raises(IssuanceFailed, match=r"not finished within 240 s \(common.cert_timeout\)"):
+        with pytest.raises(IssuanceTimedOut):
             await harness.certificates.request(ALICE, certificate_params())
         assert 240 <= elapsed() < 241
 
@@ -848,7 +851,7 @@ async def test_reads_fail_until_state_is_loaded() -> None:
             lambda: harness.certificates.get(EXAMPLE),
             lambda: harness.removal.delete(EXAMPLE, revoke=False),
         ):
-            with pytest.raises(StorageUnavailable, match="have not all been read"):
+            with pytest.raises(StillStarting):
                 await call()
 
 

@@ -246,7 +246,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             return [
                 alert.title
                 for alert in (await compute_notified_alerts(alerts, None)).values()
-                if "discovered" in alert.title
+                if alert.runbook_key == "discovered"
             ]
 
         assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
@@ -272,7 +272,9 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
         scanned = clock.at
         clock.at += timedelta(days=1)  # they may have been renewed since
         [ending] = [
-            alert for alert in (await compute_notified_alerts(alerts, None)).values() if "discovered" in alert.title
+            alert
+            for alert in (await compute_notified_alerts(alerts, None)).values()
+            if alert.runbook_key == "discovered"
         ]
         assert f"Found by nmap on {scanned:%-d %b}: " in ending.detail
         clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody

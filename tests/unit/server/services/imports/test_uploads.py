@@ -13,6 +13,7 @@ from acme_manager.server.services.imports import uploads
 from acme_manager.server.services.imports.uploads import UploadedFile, UploadReader
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 
 PASSWORD = "pässword"
@@ -79,7 +80,7 @@ async def test_unusable_file_is_refused_with_the_reason(message):
 
 
 async def test_wrong_password_is_not_quoted():
-    with pytest.raises(InvalidRequest, match="password is wrong") as raised:
+    with raises_invalid_field("password") as raised:
         await read(LEAF, ENCRYPTED_KEY, password="mistyped")
     assert raised.value.where == "password"
     assert "mistyped" not in str(raised.value)

@@ -108,7 +108,7 @@ async def test_differing_issuers_are_reported_after_a_propagation_delay(
         await services.health.dependencies.run_probe(check)
         (problem,) = (problem for problem in find_local_problems(services.alerts.context) if problem.key == "issuers")
         alert = describe_from_runbook([problem], Reader())
-        assert alert.title == "The nodes have different issuer configurations"
+        assert alert.runbook_key == "issuers"
         assert alert.detail.startswith(f"{message}. Use the same `issuer` section")
         for node in ("a", "b", "c"):
             ring.has(node, le="1", corp="2", new="3", newer="4")

@@ -18,6 +18,7 @@ from acme_manager.server.services.notifications.receiver_store import ReceiverSt
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, validate_receiver
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.support.expected_errors import raises_invalid_field
 from tests.support.servers.mailbox import SECRET, mailbox
 from tests.unit.server.services.harness import MovableClock, make_partial_deps, open_harness, settings_with
 from tests.unit.server.services.notifications.harness import make_dispatcher
@@ -55,7 +56,7 @@ PATH = "certificates/.acme-manager/receivers/chat"
     ids=lambda url: url[:60],
 )
 def test_urls_that_could_reach_local_resources_are_rejected_without_being_quoted(url: str) -> None:
-    with pytest.raises(InvalidRequest, match="invalid 'url' parameter") as raised:
+    with raises_invalid_field("url") as raised:
         validate_receiver(attrs.evolve(CHAT, to=url))
     assert "hidden" not in str(raised.value)
 

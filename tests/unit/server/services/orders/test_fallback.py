@@ -388,6 +388,6 @@ async def test_dns_error_of_http_challenge_advises_a_missing_address_record(has_
     ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:dns", "NXDOMAIN")))
     lookup = MemoryLookup({"example.com A": ["192.0.2.1"]} if has_address else {})
     async with open_harness(ca=ca, lookup=lookup) as harness:
-        with pytest.raises(IssuanceFailed, match="NXDOMAIN") as caught:
+        with pytest.raises(DomainValidationFailed) as caught:
             await harness.certificates.request(ALICE, certificate_params(http_challenge="kvring"))
     assert ("add an A or AAAA record for example.com" in str(caught.value)) is not has_address

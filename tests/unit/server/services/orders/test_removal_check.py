@@ -7,13 +7,14 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import DnsConfig, DnsZone
-from acme_manager.common.errors import AcmeManagerError, DnsFailed
+from acme_manager.common.errors import DnsFailed
 from acme_manager.common.ports.challenges import Challenge
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dns.challenge import compute_challenge_txt_value
 from acme_manager.server.dns.credentials import DnsProviderBinding
 from acme_manager.server.dns.preflight import run_txt_record_write_test
 from tests.fakes.zones import ServedLookup
+from tests.support.expected_errors import raises_dns_failure
 from tests.unit.server.services.harness import ALICE, open_harness
 from tests.unit.server.services.orders.dns_zone import PARAMS, Zone, save_credentials
 
@@ -78,7 +79,7 @@ async def test_refused_record_is_a_leftover_only_if_visible(was_written, autojum
     zone = RefusingZone()
     async with open_harness() as harness:
         await zone.connect(harness)
-        with pytest.raises(AcmeManagerError, match="401"):
+        with raises_dns_failure("credentials"):
             await harness.certificates.request(ALICE, PARAMS)
         if not was_written:
             zone.records.clear()

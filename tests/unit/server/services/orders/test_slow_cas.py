@@ -21,6 +21,7 @@ from acme_manager.common.errors import (
     IssuerUnavailable,
     OperationInProgress,
     OrderInProgress,
+    OrderStalled,
     StorageUnavailable,
 )
 from acme_manager.common.ports.challenges import Challenge, ChallengeRecord
@@ -368,7 +369,7 @@ async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
                 if left is None
                 else harness.certificates.renew(EXAMPLE, "")
             )
-        with pytest.raises(IssuerUnavailable, match="the order timed out"):
+        with pytest.raises(OrderStalled):
             await harness.certificates.wait_for_order(EXAMPLE)
         assert elapsed() == pytest.approx(max_wait * DAY, abs=HOUR)
         ca.quirks, before = CaQuirks(), counted(ca)

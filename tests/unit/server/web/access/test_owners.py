@@ -11,12 +11,12 @@ import attrs
 import pytest
 import trio.testing
 
-from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.token import Scope, token_to_storage_record
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.web.bulk_operations import BulkOperationDraft
 from acme_manager.server.web.rendering.forms import Form
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, token_params
 from tests.unit.server.web.browser import Browser, administrator, owner
@@ -142,7 +142,7 @@ async def test_a_new_lookalike_is_refused_and_a_wrong_name_can_be_corrected() ->
         response = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
         assert response.status_code == 400
         assert "similar to the existing owner 'eve '" in (await response.get_json())["detail"]
-        with pytest.raises(InvalidRequest, match="'acme-server': choose a different name"):
+        with raises_invalid_field("username"):
             await api.services.access.tokens.create_token(token_params(username="ACME-Server"))
         await api.services.access.tokens.create_token(token_params(username="eve "))
         replaced, _ = await api.services.access.tokens.create_token(token_params(username="bob "))

@@ -17,6 +17,7 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.harness import (
     ALICE,
     FixedClock,
@@ -87,7 +88,7 @@ async def test_bulk_operations_respect_team_limits() -> None:
         await harness.services.access.teams.save_team("alice", SHOP)
         await harness.certificates.request(ALICE, certificate_params(domain="a.shop.example"))
         await harness.certificates.request(BOB, certificate_params(domain="b.example"))
-        with pytest.raises(InvalidRequest, match="alice may not use 'other'"):
+        with raises_invalid_field("to"):
             await harness.operations.preview_operation(BulkOperationKind.MOVE, OperationParams(all=True, to="other"))
         assert (
             await harness.operations.preview_operation(

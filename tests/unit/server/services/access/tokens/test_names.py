@@ -6,11 +6,12 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import estimate_renewal_period, token_from_json
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.harness import open_harness, token_params
 
 
@@ -88,7 +89,7 @@ async def test_new_purpose_still_names_the_member_who_knows_the_secret(name):
 async def test_invalid_names_are_refused():
     async with open_harness() as harness:
         for name in ("CI", "a/b", "..", "-x", "a b", "ci\n", "x" * 64):
-            with pytest.raises(InvalidRequest, match="a token's name must"):
+            with raises_invalid_field("token_name"):
                 await harness.tokens.create_token(token_params(token_name=name))
 
 

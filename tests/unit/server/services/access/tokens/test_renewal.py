@@ -12,6 +12,7 @@ from acme_manager.domain.access.token import Token, encode_bearer_token, hash_se
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import NOW, Harness, MovableClock, open_harness, token_params
 
@@ -119,7 +120,7 @@ async def test_administrator_enables_and_disables_renewal_and_replaces_an_expire
         _, third = await harness.tokens.replace_token(attrs.evolve(RENEWABLE, id=token.id))
         harness.tokens.authenticate(third)
         forever, _ = await harness.tokens.create_token(token_params())
-        with pytest.raises(InvalidRequest, match="never expires"):
+        with raises_invalid_field("renewable_for"):
             await harness.tokens.set_renewal_period(forever.id, "1y")
 
 
