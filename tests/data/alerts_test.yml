@@ -1,4 +1,4 @@
-# Cases for config/alerts.yml, run by `promtool test rules`. tests/integration/test_alerts.py demands for each alert one case in
+# Cases for config/alerts.yml, run by `promtool test rules`. tests/integration/alerts/test_prometheus_rules.py demands for each alert one case in
 # which it fires and one in which it does not. That test also adds the runbook's advice and `runbook_url` to the expected annotations.
 
 evaluation_interval: 5m # each minute would take promtool four times as long

@@ -128,7 +128,7 @@ RULES: Mapping[str, Mapping[str, Any]] = {
         _ELECTION + "leadership.ElectionStateMachine.on_fence_written": _trust_the_fence,
         _ELECTION + "candidacy.Candidacy.begin_fence_write": _write_without_end,
     },
-    "storage ignores check-and-set": {_SIMULATION + "outside.Storage.fits": lambda *_: True},
+    "storage ignores check-and-set": {_SIMULATION + "external_systems.Storage.fits": lambda *_: True},
     "a restarted voter grants at once": {_ELECTION + "leases.LeaseVoter.__init__": _start_free},
     "a promise is shorter than an earlier release's leader trusts": {
         _ELECTION + "leases.LeaseVoter.renew_lease": _promise_less
