@@ -10,7 +10,6 @@ from acme_manager.common.util.concurrency import PeriodicYielder
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.crls import (
     HostCrl,
-    has_agent_stopped_reporting,
     iter_crl_transition_times,
     list_most_urgent_crls,
 )
@@ -32,7 +31,6 @@ class HostCrlSamples:
         self._format_sample = format_sample
         self._all = SampleBlocks[bytes]()  # by host key
         self._expiring: dict[str, bytes] = {}
-        self._inputs: dict[str, object] = {}  # from which each host's samples were built: most reports change none
         self._transitions = TransitionSchedule()
         self._changed_hosts = set(reports.all_reports())
         reports.add_host_listener(self._on_host_changed)
@@ -40,9 +38,7 @@ class HostCrlSamples:
     async def render(self, *, expiring_only: bool) -> list[bytes]:
         """Return, in chunks, the lines of all samples, or only of the CRLs that expire soon or have expired."""
         self._reports.mark_offline_hosts()
-        for key in self._transitions.pop_outdated(self._clock.now().timestamp()):
-            self._inputs.pop(key, None)
-            self._changed_hosts.add(key)
+        self._changed_hosts.update(self._transitions.pop_outdated(self._clock.now().timestamp()))
         checkpoints = PeriodicYielder()
         while self._changed_hosts:
             self._refresh_host(self._changed_hosts.pop())
@@ -58,24 +54,14 @@ class HostCrlSamples:
         else:
             self._changed_hosts.discard(key)
 
-    def _reset_host(self, key: str) -> None:
-        """Forget everything about a host except its text in `_all`, whose block stays rendered if the text is equal."""
-        self._expiring.pop(key, None)
-        self._inputs.pop(key, None)
-        self._transitions.forget(key)
-
     def _refresh_host(self, key: str) -> None:
+        self._expiring.pop(key, None)
+        self._transitions.forget(key)
         host = self._reports.all_reports().get(key)
         if host is None or not host.report.crls:
             self._all.put(key, None)
-            self._reset_host(key)
             return
         now = self._clock.now()
-        inputs = (host.report.crls, has_agent_stopped_reporting(host, now))
-        if self._inputs.get(key) == inputs:
-            return
-        self._reset_host(key)
-        self._inputs[key] = inputs
         labels = {"owner": host.owner, "host": host.report.host}
         lines = {
             crl: self._format_sample(labels, crl).encode(errors="replace") for crl in list_most_urgent_crls(host, now)
