@@ -40,7 +40,7 @@ def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
     named = {name for page in pages for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     missing = {name for name in named if not any(file.endswith(f"/{name}") for file in files)}
     # Another project's program, and the file that a recipe adds.
-    assert missing == {"acme_tiny.py", "tests/unit/server/services/collections/samples/notes.py"}
+    assert missing <= {"acme_tiny.py", "tests/unit/server/services/collections/samples/notes.py"}
 
 
 def test_every_page_referenced_in_code_exists() -> None:

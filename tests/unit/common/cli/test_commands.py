@@ -17,6 +17,8 @@ from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_li
 from acme_manager.server.cli import main as server
 from acme_manager.server.cli.commands import SERVER
 
+READ_ONLY_SERVER_COMMANDS = {"help", "version", "storage status", "kubernetes-secret"}  # never changes a Secret
+
 
 def command_paths(command, names=()):
     yield names, command
@@ -193,4 +195,10 @@ def test_every_server_command_that_changes_data_has_a_dry_run():
         if not command.commands
         and "dry-run" not in {flag.name for flag in ParsedCommandLine((SERVER, command), []).declared_flags}
     }
-    assert without_dry_run <= {"help", "version", "storage status", "kubernetes-secret"}  # never changes a Secret
+    assert without_dry_run <= READ_ONLY_SERVER_COMMANDS, "add -dry-run, or list the command as read-only"
+
+
+def test_every_server_command_has_a_handler():
+    """A command without a handler would start the server."""
+    handled = {*server._MODULE_COMMANDS, *server._BACKUP_COMMANDS, "help", "version"}
+    assert {command.name for command in SERVER.commands} == handled, "list the command's module in _MODULE_COMMANDS"

@@ -4,11 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import pytest
 
 from acme_manager.common.config.embedded import StorageSecret
 from acme_manager.common.config.model import (
-    AcmeServerConfig,
     CommonConfig,
     Config,
     EmbeddedConfig,
@@ -21,6 +19,75 @@ from acme_manager.server.workers.config_watcher import RESTART_REQUIRED_KEYS, di
 CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", eab=True, kid="k", hmac="first secret")
 VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
 CONFIG = Config(common=CommonConfig(), issuers={"le": CA}, vault=VAULT, environ={"PROXY": "p", "GONE": "g"})
+RELOADABLE_KEYS = {
+    "acme_server.approval",
+    "acme_server.certificate_issuer",
+    "acme_server.issuer",
+    "acme_server.longest_wait",
+    "common.admin_key_downloads",
+    "common.api_key_hash",
+    "common.api_keys",
+    "common.audit_key_reads",
+    "common.cert_days_renewal",
+    "common.cert_timeout",
+    "common.crl_base_url",
+    "common.endpoint_allow_public",
+    "common.endpoint_ca_bundle",
+    "common.endpoint_networks",
+    "common.experimental",
+    "common.http_client_debug",
+    "common.http_client_retry_max",
+    "common.http_client_retry_status_code",
+    "common.http_client_retry_wait_max",
+    "common.http_client_retry_wait_min",
+    "common.issuers_from_file_only",
+    "common.notifications",
+    "common.plugins",
+    "common.rate_limit_enabled",
+    "common.rate_limit_max_requests",
+    "common.rate_limit_window",
+    "common.renewal_freezes",
+    "common.renewal_timezone",
+    "common.renewal_windows",
+    "common.revoke_by_default",
+    "common.ring_keys",
+    "common.ring_members",
+    "common.rootpath_account",
+    "common.server_managed_keys",
+    "common.tlsa_check",
+    "dns.ask_authoritative",
+    "dns.ask_resolvers",
+    "dns.authoritative_port",
+    "dns.follow_cname",
+    "dns.propagation_wait",
+    "dns.resolvers",
+    "dns.timeout",
+    "dns.zones",
+    "storage.vault.allow_plain_http",
+    "storage.vault.kubernetes_role",
+    "storage.vault.kubernetes_token_file",
+    "storage.vault.member_tls",
+    "storage.vault.mount_path",
+    "storage.vault.retry_max",
+    "storage.vault.retry_wait_max",
+    "storage.vault.retry_wait_min",
+    "storage.vault.role_id",
+    "storage.vault.secret_id",
+    "storage.vault.secret_id_response_wrapping_path",
+    "storage.vault.socket",
+    "tls.allow_plain_http",
+    "tls.cert_file",
+    "tls.client_ca_file",
+    "tls.issuer",
+    "tls.key_file",
+    "tls.names",
+    "tls.secret",
+    "ui.external_url",
+    "ui.oidc",
+    "ui.public_read",
+    "ui.session_duration",
+}
+"""The keys that a reload applies. Issuers and DNS credentials are not listed: a reload replaces a changed entry."""
 
 
 def describe_changes(**sections: Any) -> list[str]:
@@ -91,8 +158,16 @@ def test_another_secret_of_embedded_storage_needs_a_restart() -> None:
     assert str(change).endswith(": changed")
 
 
-@pytest.mark.parametrize("path", sorted(RESTART_REQUIRED_KEYS))
-def test_every_key_that_needs_a_restart_exists(path: str) -> None:
-    section, _, key = path.rpartition(".")
-    sections = {"common": CommonConfig, "storage.vault": VaultConfig, "acme_server": AcmeServerConfig}
-    assert key in attrs.fields_dict(sections[section])
+def test_every_key_either_needs_a_restart_or_is_reloadable() -> None:
+    sections = attrs.asdict(CONFIG, recurse=False)
+    sections["storage.vault"] = sections.pop("vault")
+    keys = {
+        f"{name}.{key}"
+        for name, section in sections.items()
+        if attrs.has(type(section))
+        for key in attrs.fields_dict(type(section))
+    }
+    assert keys >= RESTART_REQUIRED_KEYS
+    assert keys - RESTART_REQUIRED_KEYS == RELOADABLE_KEYS, (
+        "add a key that is read only at startup to RESTART_REQUIRED_KEYS, and any other key to RELOADABLE_KEYS"
+    )

@@ -119,3 +119,9 @@ def test_both_of_legos_names_for_acme_dns_are_known() -> None:
 def test_a_plugin_that_an_installation_lacks_is_named() -> None:
     with pytest.raises(FileNotFoundError, match=r"the plugin .*_plugins/none is missing; reinstall acme-manager"):
         locate_shipped_plugin("none")
+
+
+def test_every_dns_plugin_is_in_the_server_table() -> None:
+    programs = {path.name for path in locate_shipped_plugin("pdns").parent.iterdir() if path.is_file()}
+    bridges = {"acmesh", "lego", "lexicon"}
+    assert programs - bridges == BY_NAME.keys(), "add the plugin to SHIPPED"
