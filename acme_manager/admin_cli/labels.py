@@ -1,4 +1,4 @@
-"""Reads and edits a certificate's labels, which the API has as one text: `team=web,env=prod`."""
+"""Edits a certificate's labels, which the API has as one text: `team=web,env=prod`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,7 @@ from collections.abc import Sequence
 
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.output import print_note
-
-
-def split_labels(text: str) -> dict[str, str]:
-    """Return the labels by name. Like the server, ignore the parts without exactly one `=`."""
-    pairs = (part.split("=") for part in text.split(",") if part.count("=") == 1)
-    return {name.strip(): value.strip() for name, value in pairs}
+from acme_manager.common.portable.labels import split_labels
 
 
 def edit_labels(text: str, added_pairs: Sequence[str], removed_names: Sequence[str]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
@@ -12,12 +11,13 @@ import click
 from acme_manager.admin_cli.durations import Duration, parse_duration
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.text import get_current_time, parse_time
+from acme_manager.common.portable.key_types import normalize_key_type
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 KEY_TYPES = ("ec256", "ec384", "rsa2048", "rsa3072", "rsa4096")
 _DAYS_AGO_BY_WORD = {"today": 0, "yesterday": 1}
-_KEY_TYPE_BY_ALGORITHM = {"ec": "ec256", "rsa": "rsa2048"}
+_KEY_TYPE_BY_ALGORITHM = {"ec": "ec256", "ecdsa": "ec256", "rsa": "rsa2048"}
 
 
 def combine_options(*decorators: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -75,11 +75,6 @@ def _convert_time(text: str, *, direction: int) -> str:
     if time is None:
         raise click.BadParameter("use a date (2027-01-31), a time (2027-01-31T08:00:00Z) or a duration (30m, 12h, 7d)")
     return time.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
-
-
-def normalize_key_type(text: str) -> str:
-    """Return the API's name of a key type, also for spellings such as `RSA-2048` and `ECDSA P-256`."""
-    return re.sub("^ec(dsa)?p?", "ec", re.sub("[ _-]", "", text.lower()))
 
 
 def normalize_new_key_type(text: str) -> str:

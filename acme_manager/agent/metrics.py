@@ -27,10 +27,10 @@ from acme_manager.common.net.tls import create_server_tls_context
 from acme_manager.common.net.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.common.observability.metrics import METRIC_PREFIX
 from acme_manager.common.plugin_runner import PluginMetrics
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.storage.metrics import StorageMetrics
 from acme_manager.common.util.sockets import open_listeners
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 
 ROLE_FULL = 1

@@ -23,7 +23,7 @@ from acme_manager.admin_cli.declarative.model import (
     Settings,
 )
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
-from acme_manager.admin_cli.labels import split_labels
+from acme_manager.common.portable.labels import split_labels
 
 _LIST_PATH_BY_SECTION = {
     DNS_CREDENTIALS.section: "/dns/credentials",

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.domain.access.patterns import NamePatternMatcher, validate_pattern_complexity
 from acme_manager.domain.bulk_operations.confirmed_selection import ConfirmedSelection
 from acme_manager.domain.certificates.certificate import Certificate
@@ -27,7 +28,7 @@ from acme_manager.domain.certificates.issued import (
     iter_previous_certificates,
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, encryption_to_key_type
-from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter, parse_label_filter, split_labels
+from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter, parse_label_filter
 from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES, count_utf8_bytes
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,

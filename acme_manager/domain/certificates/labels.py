@@ -3,26 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.labels import iter_label_pairs, split_labels
 
 _LABEL_NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 
 LabelFilter = tuple[tuple[str, str | None], ...]
 """Label names, each with the required value, or None for any value."""
-
-
-def split_labels(text: str) -> dict[str, str]:
-    """Parse `k=v,k2=v2`. Elements without exactly one `=` are ignored (as in Go); names are not checked."""
-    return dict(_iter_label_pairs(text))
-
-
-def _iter_label_pairs(text: str) -> Iterator[tuple[str, str]]:
-    for part in text.split(","):
-        name, _, value = part.partition("=")
-        if part.count("=") == 1:
-            yield name.strip(), value.strip()
 
 
 def parse_label_filter(texts: Iterable[str]) -> LabelFilter:
@@ -82,6 +71,6 @@ def validate_labels(text: str) -> None:
             raise InvalidRequest(
                 f"'labels' must be like app=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
             )
-    duplicate = next((name for name, value in _iter_label_pairs(text) if labels[name] != value), None)
+    duplicate = next((name for name, value in iter_label_pairs(text) if labels[name] != value), None)
     if duplicate:
         raise InvalidRequest(f"'labels' must not repeat a label name: '{duplicate}' has several values", "labels")

@@ -13,8 +13,8 @@ from unicodedata import normalize
 import msgspec
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.key_types import KEY_TYPE_PATTERN, recognize_key_type
 from acme_manager.domain.bulk_operations.operation import normalize_serial
-from acme_manager.domain.certificates.key_labels import KEY_TYPE_PATTERN, normalize_key_type
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
 from acme_manager.domain.limits.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
 
@@ -154,7 +154,7 @@ def matches_search_terms(terms: SearchTerms, text: str) -> bool:
 
 
 def _list_search_spellings(word: str) -> Sequence[str]:
-    key_type = normalize_key_type(word)
+    key_type = recognize_key_type(word)
     if key_type:
         return [*dict.fromkeys((word, key_type))]
     name = clean_pasted_name(word.strip(",;"))

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.actions import TRANSFER_ACTION
 from acme_manager.domain.audit.changes import describe_field_changes, describe_list_change
@@ -18,7 +19,6 @@ from acme_manager.domain.bulk_operations.operation import (
     DrillResult,
 )
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds

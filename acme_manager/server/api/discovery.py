@@ -18,6 +18,7 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.key_types import normalize_key_type
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER, DiscoveredCertificateStatus
@@ -198,7 +199,7 @@ async def list_discovered_certificates() -> Response:
     """
     viewer = await require_viewer()
     query = parse_query(DiscoveryQuery)
-    key_type = query.key_type.lower()
+    key_type = normalize_key_type(query.key_type)
     days = None if query.expires_within is msgspec.UNSET else query.expires_within
 
     async def list_matches() -> list[DiscoveryEntry]:

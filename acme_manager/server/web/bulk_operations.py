@@ -17,6 +17,7 @@ from quart import Blueprint, Response
 
 from acme_manager.common.config.model import VAULT_PKI
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 from acme_manager.common.util.concurrency import CooperativeIterator, PeriodicYielder
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
@@ -29,7 +30,6 @@ from acme_manager.domain.bulk_operations.operation import (
 )
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.key_labels import format_key_type
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams, RevocationReason, parse_revocation_reason

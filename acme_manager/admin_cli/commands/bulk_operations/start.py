@@ -22,7 +22,6 @@ from acme_manager.admin_cli.options import (
     combine_options,
     list_option,
     no_wait_option,
-    normalize_key_type,
     normalize_new_key_type,
     omit_unset,
     parse_time_option,
@@ -31,6 +30,7 @@ from acme_manager.admin_cli.options import (
 from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import describe_token, format_command, format_count, format_duration, format_value
+from acme_manager.common.portable.key_types import normalize_key_type
 
 _MAX_CERTIFICATES_IN_PROMPT = 20
 _FILTER_FIELDS = ("all", "names", "owners", "issuers", "labels", "key_types", "serials", "issued_before", "ari")

@@ -26,14 +26,7 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.options import (
-    csv_option,
-    expires_within_option,
-    limit_option,
-    list_option,
-    normalize_key_type,
-    search_argument,
-)
+from acme_manager.admin_cli.options import csv_option, expires_within_option, limit_option, list_option, search_argument
 from acme_manager.admin_cli.output import (
     Columns,
     color_by_severity,
@@ -56,6 +49,7 @@ from acme_manager.admin_cli.text import (
     format_time_with_distance,
     format_value,
 )
+from acme_manager.common.portable.key_types import normalize_key_type
 
 _MAX_SHORT_LIST_ROWS = 20
 _MAX_FAILED_REQUESTS = 5

@@ -53,7 +53,7 @@ from acme_manager.admin_cli.durations import DAYS, convert_day_range
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, describe_impact, is_noteworthy
-from acme_manager.admin_cli.labels import edit_labels, split_labels
+from acme_manager.admin_cli.labels import edit_labels
 from acme_manager.admin_cli.object_names import format_id, split_owner, split_owner_of_address
 from acme_manager.admin_cli.options import (
     combine_options,
@@ -74,6 +74,7 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
 from acme_manager.admin_cli.x509 import check_csr
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.portable.object_ids import name_after_domain
 
 _PROGRESS_INTERVAL_SECONDS = 0.5

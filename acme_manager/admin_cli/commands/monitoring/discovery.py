@@ -17,7 +17,6 @@ from acme_manager.admin_cli.options import (
     csv_option,
     expires_within_option,
     limit_option,
-    normalize_key_type,
     parse_future_time_option,
     search_argument,
 )
@@ -31,6 +30,7 @@ from acme_manager.admin_cli.output import (
 )
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_relative_time, format_time, format_time_with_distance
+from acme_manager.common.portable.key_types import normalize_key_type
 
 _COLUMNS: Columns = {
     "ID": "id",

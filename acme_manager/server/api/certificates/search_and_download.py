@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
+from acme_manager.common.portable.key_types import normalize_key_type
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import KeyedRow, Page, PageRequest
 from acme_manager.domain.access.filter import CertificateAccessFilter
@@ -501,7 +502,7 @@ def _build_catalogue_query(query: CertificateSearchQuery, page: PageRequest) -> 
         if getattr(query, parameter)
     }
     if "key_type" in properties:
-        properties["key_type"] = properties["key_type"].lower()
+        properties["key_type"] = normalize_key_type(properties["key_type"])
     return CatalogueQuery(
         q=query.q,
         domain=normalize_name(clean_pasted_name(query.domain)) if query.domain else "",

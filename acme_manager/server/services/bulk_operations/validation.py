@@ -7,6 +7,7 @@ from collections.abc import Set as AbstractSet
 from acme_manager.common.errors import (
     InvalidRequest,
 )
+from acme_manager.common.portable.key_types import normalize_key_type
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperationKind,
     CertificateSelector,
@@ -56,7 +57,7 @@ def build_selector(params: OperationParams) -> CertificateSelector:
         issuers=params.issuers,
         owners=params.owners,
         names=params.names,
-        key_types=tuple(key_type.lower() for key_type in params.key_types),
+        key_types=tuple(normalize_key_type(key_type) for key_type in params.key_types),
         serials=tuple(map(parse_pasted_serial, params.serials)),
         labels=params.labels,
         ari=params.ari,

@@ -23,13 +23,13 @@ import msgspec
 import trio
 
 from acme_manager.common.observability.sample_blocks import SampleBlocks
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import EXPIRY_NOTICE, NEVER_EXPIRES, Token
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.health.health import HealthTotals
 from acme_manager.domain.renewal.plan import (

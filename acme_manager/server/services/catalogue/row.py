@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from acme_manager.common.config.model import IssuerConfig
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
 from acme_manager.domain.alerts.forecast import NEVER, CertificateRenewalCycle
@@ -20,7 +21,6 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, FieldUsage, list_fields_with_usage
 from acme_manager.domain.certificates.key_labels import build_key_search_text
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.health.condition import (

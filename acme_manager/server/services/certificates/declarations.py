@@ -22,6 +22,7 @@ from acme_manager.common.errors import (
     Unavailable,
     ValidationError,
 )
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
@@ -39,7 +40,6 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean, normalize_confusable_name
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.ring.storage_guard.identity import identity_from_json

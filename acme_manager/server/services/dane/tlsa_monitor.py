@@ -18,13 +18,13 @@ from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
 from acme_manager.common.errors import CertificateNotFound, DnsFailed, InvalidRequest
+from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.dane import (
     HTTPS_PORT,

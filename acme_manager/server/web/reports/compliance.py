@@ -7,8 +7,8 @@ from datetime import timedelta
 
 from quart import Blueprint, Response
 
+from acme_manager.common.portable.key_types import recognize_key_type
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
-from acme_manager.domain.certificates.key_labels import normalize_key_type
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.server.actions.discovery import VERDICT_BADGES
 from acme_manager.server.actions.reports.compliance import make_compliance_csv, make_cyclonedx_download
@@ -35,7 +35,7 @@ async def show_compliance_report() -> Response:
         losing_client_auth=report.list_certificates_losing_client_auth(current_services().settings.issuers),
         manual_actions=_list_manual_actions(report),
         lookback_days=AUDIT_LOOKBACK_DAYS,
-        normalize_key_type=normalize_key_type,
+        recognize_key_type=recognize_key_type,
     )
 
 

@@ -21,7 +21,7 @@ from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.server.api.audit.helpers import audited
-from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import certificate_params
 from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
@@ -376,3 +376,14 @@ async def test_rsa_certificate_is_downloaded_to_a_new_folder(tmp_path, monkeypat
         assert not list(tmp_path.iterdir())
         await site.run(f"certificate download {DOMAIN} -o nas/tls")
         assert (tmp_path / f"nas/tls/{DOMAIN}.crt").is_file()
+
+
+async def test_requests_and_filters_accept_the_same_key_type_spellings():
+    async with open_site() as site:
+        await site.run(f"certificate request {DOMAIN} --key-type P-384")
+        assert site.find().key_type == "ec384"
+        for spelling in ("P-384", "ECDSA-384", "ec_384", "'ECDSA P-384'"):
+            assert DOMAIN in await site.run(f"certificate list --key-type {spelling}")
+        assert DOMAIN not in await site.run("certificate list --key-type P-256")
+        response = await site.api.client.get("/api/v1/certificates?key_type=P-384", headers=ADMIN)
+        assert [certificate["domain"] for certificate in await response.get_json()] == [DOMAIN]
