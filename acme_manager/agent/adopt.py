@@ -21,7 +21,6 @@ import attrs
 import msgspec
 import trio
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
@@ -39,6 +38,7 @@ from acme_manager.common.errors import AcmeManagerError, InvalidRequest
 from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import KeyType, encode_public_key_info, hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.hosts.service_snippets import format_config_entry_as_yaml
@@ -166,7 +166,7 @@ class CertificateFileScan:
         current = leaf
         for _ in range(_MAX_CHAIN_LENGTH):
             issuer = next(
-                (candidate for candidate in self._source_by_certificate if _is_issued_by(current, candidate)), None
+                (candidate for candidate in self._source_by_certificate if is_issued_by(current, candidate)), None
             )
             if issuer is None or issuer.subject == issuer.issuer:
                 return
@@ -186,14 +186,6 @@ def list_files_recursively(folder: Path, excluded_folders: Collection[str], erro
         subfolders[:] = [subfolder for subfolder in subfolders if subfolder not in excluded_folders]
         files += [Path(directory, name) for name in file_names if Path(directory, name).is_file()]
     return sorted(files, key=lambda path: (not path.is_symlink(), path))
-
-
-def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
 
 
 def _encode_as_pem(certificate: x509.Certificate) -> str:

@@ -219,3 +219,8 @@ def parse_timestamp(value: datetime | str | int | float | None, zone: tzinfo = U
         except (ValueError, OverflowError):  # the latter if the year is out of range in UTC
             continue
     return None
+
+
+def format_clock_offset(seconds: float) -> str:
+    """Format how far a clock is ahead of another: `2 hours ahead of`, or `2 hours behind` if negative."""
+    return f"{format_approximate_duration(abs(seconds))} {'ahead of' if seconds > 0 else 'behind'}"

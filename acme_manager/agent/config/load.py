@@ -43,7 +43,7 @@ from acme_manager.agent.config.warnings import (
     find_strict_warnings,
 )
 from acme_manager.agent.files.folders import (
-    write_text_atomically,
+    write_text_durably,
 )
 from acme_manager.common.config import readers
 from acme_manager.common.config.document import (
@@ -211,7 +211,7 @@ class LastValidConfigCache:
             return replace(self._loaded, load_error=error)
         if cache_file and not is_empty and (self._loaded is None or self._loaded.digest != loaded.digest):
             with suppress(OSError):
-                write_text_atomically(cache_file, path.read_text())
+                write_text_durably(cache_file, path.read_text())
         self._loaded = loaded
         return loaded
 

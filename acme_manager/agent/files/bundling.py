@@ -10,7 +10,7 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.files.folders import write_text_atomically
+from acme_manager.agent.files.folders import write_text_durably
 from acme_manager.agent.files.install import read_text_or_empty
 from acme_manager.agent.files.layout import CertificatePaths
 from acme_manager.domain.certificates.chain import PemBundle
@@ -48,7 +48,7 @@ def store_original_text(paths: CertificatePaths, file_text: str, original_text: 
     if file_text == original_text:
         _get_original_path(paths, file_text).unlink(missing_ok=True)
     else:
-        write_text_atomically(_get_original_path(paths, file_text), original_text)
+        write_text_durably(_get_original_path(paths, file_text), original_text)
 
 
 def _get_original_path(paths: CertificatePaths, file_text: str) -> Path:

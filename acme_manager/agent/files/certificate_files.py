@@ -23,7 +23,7 @@ from acme_manager.agent.config.model import (
 )
 from acme_manager.agent.files import install as installer
 from acme_manager.agent.files.bundling import convert_bundle, read_original_text, store_original_text
-from acme_manager.agent.files.folders import find_folder_mode_mismatches, write_text_atomically
+from acme_manager.agent.files.folders import find_folder_mode_mismatches, write_text_durably
 from acme_manager.agent.files.formats import (
     FORMATS_WITH_PRIVATE_KEY,
     convert_key_format,
@@ -135,7 +135,7 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                 ):
                     return pending_key
             key = generate_private_key_pem(requested_key_type)
-            write_text_atomically(self.paths.pending_key, key)  # flushes the key to disk
+            write_text_durably(self.paths.pending_key, key)  # flushes the key to disk
             return key
 
     def install(

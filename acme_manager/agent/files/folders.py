@@ -217,8 +217,12 @@ def replace_file_atomically(path: Path, temporary_path: Path) -> Iterator[Binary
     fsync_folder(path.parent)
 
 
-def write_text_atomically(path: Path, text: str) -> None:
-    """Create or replace a file atomically, readable only by its owner. Raises OSError."""
+def write_text_durably(path: Path, text: str) -> None:
+    """Create or replace a file atomically, readable only by its owner. Raises OSError.
+
+    Unlike `write_text_atomically`, which is for paths that a user has chosen, this function replaces a symbolic link
+    instead of following it, and flushes the folder. The next write removes a temporary file that a crash has left.
+    """
     with replace_file_atomically(path, path.with_name(f"{path.name}.new")) as file:
         file.write(text.encode())
 

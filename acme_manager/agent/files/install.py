@@ -46,7 +46,6 @@ from pathlib import Path
 import attrs
 import structlog
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
 from acme_manager.agent.files.folders import (
     create_certificate_folders,
@@ -55,7 +54,7 @@ from acme_manager.agent.files.folders import (
     fsync_folder,
     lock_folder,
     replace_file_atomically,
-    write_text_atomically,
+    write_text_durably,
 )
 from acme_manager.agent.files.layout import CURRENT_MARKER_NAME, CertificatePaths
 from acme_manager.agent.files.permissions import (
@@ -68,6 +67,7 @@ from acme_manager.agent.files.permissions import (
 from acme_manager.agent.files.replaced_keys import save_last_key_copies
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
 
 _DEFAULT_FILE_MODE = 0o600
@@ -121,14 +121,12 @@ def validate_key_and_chain(certificate: str, chain: str, key: str) -> None:
     for issued, issuer in pairwise(unique):
         if issued is not unique[0] and issued.issuer != issuer.subject:
             break
-        try:
-            issued.verify_directly_issued_by(issuer)
-        except (ValueError, TypeError, InvalidSignature) as error:
+        if not is_issued_by(issued, issuer):
             raise InstallRefused(
                 f"the chain is broken: {issued.subject.rfc4514_string() or 'the certificate'} is not signed by "
                 f"{issuer.subject.rfc4514_string()}, the next certificate in the chain that the server sent. Renew "
                 "the certificate on the server to get a new chain"
-            ) from error
+            )
 
 
 def check_files_can_be_installed(
@@ -548,7 +546,7 @@ def set_version_marker(marker: Path, number: int) -> None:
     try:
         replace_symlink_atomically(marker, number)
     except OSError:
-        write_text_atomically(marker, str(number))
+        write_text_durably(marker, str(number))
 
 
 def require_symlink_support(folder: Path) -> None:

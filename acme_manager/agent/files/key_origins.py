@@ -17,7 +17,7 @@ import msgspec
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from acme_manager.agent.files.folders import write_text_atomically
+from acme_manager.agent.files.folders import write_text_durably
 from acme_manager.agent.files.layout import CertificatePaths
 from acme_manager.domain.certificates.keys import encode_public_key_info
 
@@ -64,4 +64,4 @@ def read_agent_keys(paths: CertificatePaths) -> dict[str, AgentKey]:
 def write_agent_keys(paths: CertificatePaths, agent_keys: Mapping[str, AgentKey]) -> None:
     """Replace the record, if it has changed. The caller holds the lock on the certificate's folder."""
     if agent_keys != read_agent_keys(paths):
-        write_text_atomically(paths.key_origins, msgspec.json.encode(agent_keys).decode())
+        write_text_durably(paths.key_origins, msgspec.json.encode(agent_keys).decode())

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import structlog
 
-from acme_manager.agent.files.folders import write_text_atomically
+from acme_manager.agent.files.folders import write_text_durably
 from acme_manager.agent.files.key_origins import read_agent_keys, read_keys_by_id
 from acme_manager.agent.files.layout import CertificatePaths
 
@@ -38,5 +38,5 @@ def save_last_key_copies(
         if key_id in skipped_ids:
             continue
         file = paths.versions / f"replaced-{key_id}.key"
-        write_text_atomically(file, key)
+        write_text_durably(file, key)
         _log.info("saved the last copy of a replaced private key; delete the file if nothing needs it", path=str(file))

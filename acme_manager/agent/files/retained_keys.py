@@ -16,7 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from acme_manager.agent.files.folders import OWNER_FULL_ACCESS, create_folder_with_parents, write_text_atomically
+from acme_manager.agent.files.folders import OWNER_FULL_ACCESS, create_folder_with_parents, write_text_durably
 from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.files.install import read_stored_key, read_text_or_empty, resolve_path_to_read
 from acme_manager.agent.files.key_origins import read_agent_keys, read_keys_by_id
@@ -49,9 +49,9 @@ def retain_keys(paths: CertificatePaths, now: datetime, *, requested_here: bool,
         else:
             continue
         create_folder_with_parents(paths.retained_keys, OWNER_FULL_ACCESS)
-        write_text_atomically(file, key)
+        write_text_durably(file, key)
         if key_id in installed_key_ids and requested_here and not revoked:
-            write_text_atomically(paths.retained_keys / _REUSABLE_MARKER_NAME, key_id)
+            write_text_durably(paths.retained_keys / _REUSABLE_MARKER_NAME, key_id)
         _log.info(
             "retained a private key of a removed certificate, because this may be the last copy. The agent uses the "
             "key again if the certificate is restored",

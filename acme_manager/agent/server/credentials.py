@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_atomically
+from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_durably
 from acme_manager.agent.files.layout import NODES_FILE_NAME, TOKENS_FILE_NAME
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
 from acme_manager.agent.server.client import ServerClient
@@ -380,7 +380,7 @@ def _store_renewed_tokens(folder: Path, configured_token: str, tokens: tuple[str
         existing_lines = file.read_text(errors="replace").splitlines() if file.exists() else []
         other_lines = [line for line in existing_lines if not _decrypt_token_line(line, configured_token)]
         encrypted = nonce + _derive_cipher_from_token(configured_token).encrypt(nonce, " ".join(tokens).encode(), None)
-        write_text_atomically(
+        write_text_durably(
             file, "\n".join([base64.b64encode(encrypted).decode(), *other_lines[: _MAX_TOKEN_FILE_ENTRIES - 1], ""])
         )
 
@@ -419,7 +419,7 @@ def save_node_urls(folder: Path | None, server_client: ServerClient) -> None:
         return
     try:
         create_folder_with_parents(folder, None)
-        write_text_atomically(
+        write_text_durably(
             folder / NODES_FILE_NAME, json.dumps({"of": server_client.configured_url, "nodes": server_client.node_urls})
         )
         _log.info("saved the URLs of the cluster's nodes for failover", nodes=server_client.node_urls)

@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_atomically
+from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_durably
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.model import (
@@ -113,7 +113,7 @@ class AgentStateFile:
                 except (FileNotFoundError, ValueError):
                     state = fallback_state
                 text = serialize_state_file(state)
-                write_text_atomically(file, text)
+                write_text_durably(file, text)
                 self._last_written_text = text
                 self._last_written_state = state
         except OSError as error:  # the error of a full disk names no file

@@ -13,7 +13,7 @@ import msgspec
 import structlog
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.folders import lock_folder, write_text_atomically
+from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
@@ -68,7 +68,7 @@ class EvidenceStore:
                 if evidence != NO_EVIDENCE and _has_files(common, identity)
             }
             content = msgspec.json.encode(_EvidenceFile(certificates=certificates), order="deterministic")
-            write_text_atomically(_build_path(common.certificate_dir), content.decode())
+            write_text_durably(_build_path(common.certificate_dir), content.decode())
         self._unwritten = {}
         self._is_damaged = False
 

@@ -157,6 +157,11 @@ def validate_as_client(
 
 
 @functools.lru_cache(maxsize=64)  # all certificates of a CA have the same path above the leaf
+def is_self_issued(certificate: x509.Certificate) -> bool:
+    """Return whether a certificate names itself as its issuer. The signature is not checked."""
+    return certificate.issuer == certificate.subject
+
+
 def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     """Return whether a CA has signed a certificate."""
     try:

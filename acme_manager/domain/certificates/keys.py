@@ -646,6 +646,12 @@ def leaf_matches_csr_key(chain: str, csr: bytes) -> bool:
     )
 
 
+def certificates_have_same_key(pem: str, other_pem: str) -> bool:
+    """Return whether two certificates are for the same key. Raises ValueError."""
+    key = encode_public_key_info(x509.load_pem_x509_certificate(pem.encode()))
+    return key == encode_public_key_info(x509.load_pem_x509_certificate(other_pem.encode()))
+
+
 def csrs_have_same_key(csr: str, other_csr: str) -> bool:
     """Return whether two CSRs, as callers send them, are for the same key. Raises InvalidRequest."""
     return parse_csr(csr).public_key_info == parse_csr(other_csr).public_key_info

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS, get_validity_period
+from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS, format_lifetime, get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds
 
 # An order takes time, and clocks differ: a certificate that is this much shorter than requested is as requested.
@@ -33,14 +33,7 @@ def describe_shortened_lifetime(certificate: Certificate) -> str:
     if requested - validity.length <= min(LIFETIME_TOLERANCE, requested * TOLERATED_SHARE):
         return ""
     return (
-        f"The certificate is valid for {_format_lifetime(validity.length)}, not the requested "
-        f"{_format_lifetime(requested)}. The limit is the issuer's max_days, the CA's own maximum, or the expiry of "
+        f"The certificate is valid for {format_lifetime(validity.length)}, not the requested "
+        f"{format_lifetime(requested)}. The limit is the issuer's max_days, the CA's own maximum, or the expiry of "
         "the CA certificate."
     )
-
-
-def _format_lifetime(length: timedelta) -> str:
-    hours = round(length / timedelta(hours=1))
-    if hours >= 48:
-        return f"{round(hours / 24)} days"
-    return "1 hour" if hours == 1 else f"{hours} hours"

@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.client_validation import (
     UNKNOWN_ROOTS,
     TrustStore,
     is_issued_by,
+    is_self_issued,
     validate_as_client,
 )
 from acme_manager.domain.certificates.keys import (
@@ -77,7 +78,7 @@ def _reject_malformed_certificates() -> Iterator[None]:
 @_reject_malformed_certificates()
 def find_leaf(certificates: Sequence[x509.Certificate], uploaded_keys: Container[bytes]) -> ImportedLeaf:
     """Return the only certificate that is not a CA's, or the only one with an uploaded key. Raises InvalidRequest."""
-    signers = {certificate.issuer for certificate in certificates if not _is_self_issued(certificate)}
+    signers = {certificate.issuer for certificate in certificates if not is_self_issued(certificate)}
     leaves = [leaf for leaf in certificates if leaf.subject not in signers and not is_ca_certificate(leaf)]
     leaves = [leaf for leaf in leaves if encode_public_key_info(leaf) in uploaded_keys] or leaves
     if not leaves:
@@ -127,13 +128,13 @@ def build_chain(
     """Sort the chain, and complete it from the CAs of the current version. Raises InvalidRequest."""
     current_cas = x509.load_pem_x509_certificates(current_chain.encode()) if current_chain.strip() else []
     available = [*uploaded, *current_cas]
-    roots = [*filter(_is_self_issued, available), *system_roots]
+    roots = [*filter(is_self_issued, available), *system_roots]
     path = validate_as_client([leaf, *available], now, trust=TrustStore(roots)).path
     anchor = path[-1]
     served = _select_served_certificates(path, available, now)
     trust = TrustStore([anchor])
     warning = ""
-    if _is_self_issued(leaf):
+    if is_self_issued(leaf):
         warning = "the certificate is self-signed, so only clients that trust this exact certificate accept it"
     elif anchor == leaf:
         # The version check tells a missing CA certificate from a CA certificate that does not match the signature.
@@ -160,18 +161,14 @@ def _select_served_certificates(
     path: Sequence[x509.Certificate], available: Sequence[x509.Certificate], now: datetime
 ) -> Sequence[x509.Certificate]:
     """Drop the root, unless the chain file would be empty. Add a cross-signed root, which older clients need."""
-    if len(path) <= 2 or not _is_self_issued(path[-1]):
+    if len(path) <= 2 or not is_self_issued(path[-1]):
         return path
     served = path[:-1]
     for ca in available:
         is_valid = ca.not_valid_before_utc <= now < ca.not_valid_after_utc
-        if is_valid and not _is_self_issued(ca) and is_issued_by(served[-1], ca):
+        if is_valid and not is_self_issued(ca) and is_issued_by(served[-1], ca):
             return [*served, ca]
     return served
-
-
-def _is_self_issued(certificate: x509.Certificate) -> bool:
-    return certificate.subject == certificate.issuer
 
 
 def _quote(name: x509.Name) -> str:

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.domain.certificates.client_validation import is_self_issued
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, BundledCrl, parse_crl_bundle
 from acme_manager.domain.times import format_utc_time
@@ -41,7 +42,7 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
         ) from error
     errors += [error for crl in crls for error in _find_crl_errors(crl, now)]
     warnings = [warning for crl in crls for warning in _find_crl_warnings(crl, now)]
-    for root in filter(_is_self_issued, certificates):
+    for root in filter(is_self_issued, certificates):
         if root in known_roots:
             warnings += _find_strict_root_errors(root)
         else:
@@ -52,7 +53,7 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
 
 
 def _find_ca_certificate_errors(certificate: x509.Certificate, now: datetime) -> Iterator[str]:
-    kind = "root" if _is_self_issued(certificate) else "intermediate"
+    kind = "root" if is_self_issued(certificate) else "intermediate"
     name = f"the {kind} '{certificate.subject.rfc4514_string()}'"
     if certificate.not_valid_after_utc <= now:
         yield f"{name} expired on {certificate.not_valid_after_utc:%Y-%m-%d}: create a new certificate"
@@ -116,10 +117,6 @@ def _find_crl_warnings(crl: BundledCrl, now: datetime) -> Iterator[str]:
             f"{name} is not valid before {format_utc_time(crl.this_update)}, so agents won't install it until "
             "then: check the clock of the machine that has the root key"
         )
-
-
-def _is_self_issued(certificate: x509.Certificate) -> bool:
-    return certificate.issuer == certificate.subject
 
 
 def _find_extension(certificate: x509.Certificate, extension_type: type[E]) -> x509.Extension[E] | None:

@@ -484,13 +484,14 @@ def _explain_renewal_time(picked: JitteredRenewalTime, renewal_days: str, validi
     return (
         "share",
         (
-            f"in the last {share} of its lifetime, because a lifetime of {_format_lifetime(validity.length)} is too "
+            f"in the last {share} of its lifetime, because a lifetime of {format_lifetime(validity.length)} is too "
             f"short to renew {renewal_days} days before expiry"
         ),
     )
 
 
-def _format_lifetime(length: timedelta) -> str:
+def format_lifetime(length: timedelta) -> str:
+    """Format a certificate's lifetime: `90 days`, `6.7 days`, `12 hours`."""
     for unit, name in ((_DAY, "days"), (_DAY / 24, "hours")):
         if length >= 2 * unit:
             return f"{round(length / unit, 1):g} {name}"

@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
+from acme_manager.domain.times import format_clock_offset
+
 CLUSTER_COMPONENT = "storage cluster"  # the part of `/ready` that is about the other nodes
 
 
@@ -133,23 +135,10 @@ def _describe_clock_skew(own_host: str, peers: Mapping[str, StoragePeer]) -> str
     for member, peer in peers.items():
         if abs(peer.ahead) > _MAX_CLOCK_SKEW_SECONDS:
             return (
-                f"the clock of {member} is {_format_clock_offset(peer.ahead)} that of {own_host}: synchronize the "
+                f"the clock of {member} is {format_clock_offset(peer.ahead)} that of {own_host}: synchronize the "
                 "clocks with NTP"
             )
     return ""
-
-
-def _format_clock_offset(ahead: float) -> str:
-    minutes = max(1, round(abs(ahead) / 60))
-    hours = round(minutes / 60)
-    days = round(minutes / 1440)
-    if days > 1:
-        length = f"{days} days"
-    elif hours > 1:
-        length = f"{hours} hours"
-    else:
-        length = f"{minutes} min"
-    return f"{length} {'ahead of' if ahead > 0 else 'behind'}"
 
 
 class RaftServer(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,7 +13,7 @@ import trio
 from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.clock_skew import CLOCK_ATTRIBUTE, TOLERATED_CLOCK_SKEW_SECONDS, ClockJumpDetector
-from acme_manager.domain.times import format_approximate_duration
+from acme_manager.domain.times import format_approximate_duration, format_clock_offset
 from acme_manager.server.services.runtime.readiness import HealthResults
 from acme_manager.server.services.state.tables import NodeAttribute
 
@@ -69,7 +69,7 @@ class ClockSkewMonitor:
         self._clock.sample_clocks(now, others.values())
         self.offsets = {name: (wall_time - other).total_seconds() for name, other in others.items()}
         descriptions = [
-            f"{_format_clock_offset(seconds)} the clock of {name}"
+            f"{format_clock_offset(seconds)} the clock of {name}"
             for name, seconds in self.offsets.items()
             if abs(seconds) > TOLERATED_CLOCK_SKEW_SECONDS
         ]
@@ -105,7 +105,3 @@ class ClockSkewMonitor:
                 reading = self._peer_readings[name] = _PeerClockReading(text, now)
             if reading.at is not None and now < reading.at + _MAX_READING_AGE_SECONDS:
                 yield name, datetime.fromtimestamp(int(text) + now - reading.at, UTC)
-
-
-def _format_clock_offset(seconds: float) -> str:
-    return f"{format_approximate_duration(abs(seconds))} {'ahead of' if seconds > 0 else 'behind'}"

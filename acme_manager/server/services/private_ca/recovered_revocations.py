@@ -10,13 +10,12 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
 import attrs
-from cryptography import x509
 
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
-from acme_manager.domain.certificates.keys import encode_public_key_info
+from acme_manager.domain.certificates.keys import certificates_have_same_key
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificate_store.archive import CertificateArchive
@@ -98,7 +97,7 @@ class RecoveredRevocationHandler:
                 self.revoked_serials.record_revocation(revoked)
                 await self.archive.discard(revoked.certificate)
                 if successor is not None and _is_valid_successor(successor, serial, revoked_at):
-                    is_key_in_valid_use = _have_same_key(revoked, successor)
+                    is_key_in_valid_use = certificates_have_same_key(revoked.cert, successor.cert)
                 else:
                     is_key_in_valid_use = False
                     held.append(current or revoked.certificate)
@@ -118,8 +117,3 @@ def _is_valid_successor(current: StoredCertificate, serial: str, revoked_at: Map
     issued_at = from_unix_milliseconds(current.certificate.issued_at)
     is_revoked = normalize_serial(current.certificate.serial) in revoked_at
     return not is_revoked and issued_at < revoked_at[serial] + _CRL_TIME_RESOLUTION
-
-
-def _have_same_key(first: StoredCertificate, second: StoredCertificate) -> bool:
-    first_key = encode_public_key_info(x509.load_pem_x509_certificate(first.cert.encode()))
-    return first_key == encode_public_key_info(x509.load_pem_x509_certificate(second.cert.encode()))

@@ -16,7 +16,12 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.disclosure import hash_public_key
-from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr, parse_csr
+from acme_manager.domain.certificates.keys import (
+    certificates_have_same_key,
+    encode_public_key_info,
+    load_der_csr,
+    parse_csr,
+)
 from acme_manager.domain.refs import Ref
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES
@@ -43,11 +48,6 @@ def _describe_key_use(stored: StoredCertificate) -> _KeyUse:
         issuer=stored.certificate.actual_issuer,
         not_after=leaf.not_valid_after_utc,
     )
-
-
-def _have_same_key(first: StoredCertificate, second: StoredCertificate) -> bool:
-    """Return whether two certificates are for the same key. Raises ValueError."""
-    return _describe_key_use(first).key_hash == _describe_key_use(second).key_hash
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -107,7 +107,7 @@ class SharedKeyFinder:
             newest.stored is not None
             and newest.info.valid
             and newest.stored.cert != stored.cert
-            and _have_same_key(newest.stored, stored)
+            and certificates_have_same_key(newest.stored.cert, stored.cert)
             for newest in await self.versions.read_newest(stored.certificate.id)
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -234,6 +235,15 @@ def test_leftovers_of_an_interrupted_installation_are_removed(tmp_path: Path) ->
     (at.versions / ".new-2" / "example.com.key").write_text("half")
     install_files(at, "two")
     assert not (at.versions / ".new-2").exists()
+
+
+def test_chain_with_a_ca_key_on_an_unsupported_curve_is_refused() -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    p256_oid = bytes.fromhex("2a8648ce3d030107")
+    sm2_oid = bytes.fromhex("2a811ccf5501822d")
+    ca = ssl.PEM_cert_to_DER_cert(sign_certificate("ca", key, "ca", key)).replace(p256_oid, sm2_oid)
+    with pytest.raises(InstallRefused, match="not signed by"):
+        validate_key_and_chain(sign_certificate("leaf", key, "ca", key), ssl.DER_cert_to_PEM_cert(ca), key_to_pem(key))
 
 
 def test_key_certificate_and_chain_must_belong_together() -> None:

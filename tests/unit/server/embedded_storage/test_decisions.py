@@ -177,7 +177,7 @@ def test_missing_leader_message_names_members_time_and_command() -> None:
     ("other", "message"),
     [
         (HIDDEN, f"{C} runs, but"),
-        (replace(DATA, ahead=120.0), f"the clock of {C} is 2 min ahead of"),
+        (replace(DATA, ahead=120.0), f"the clock of {C} is 2 minutes ahead of"),
         (
             replace(DATA, cluster="another"),
             f"{A} belongs to a different storage cluster than {C}. Decide which data to keep",
