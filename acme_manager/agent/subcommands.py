@@ -262,7 +262,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
 
     async def report(self, names: Names) -> int:
         """Send the certificates in files to the server, or act as certspotter's hook."""
-        from acme_manager.agent.report_command import run_report_command  # noqa: PLC0415 other commands don't need its imports
+        from acme_manager.agent.discovery.report_command import run_report_command  # noqa: PLC0415 other commands don't need its imports
 
         return await run_report_command(self.runner, self._open_server_client, names)
 

@@ -1,12 +1,10 @@
-"""`acme-manager-client report`: reporting certificate files manually and from the certspotter hook."""
+"""`acme-manager-client report`: reporting the certificates in files, folders and nmap scans."""
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any
 
 import attrs
 import pytest
@@ -15,27 +13,13 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import serialize_key_an
 
 from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.common.errors import NotFound
+from tests.unit.agent.discovery.harness import report, reported_certificates
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import BEGIN, CHAIN, KEY, LEAF, make_certificate, pem, scan
 
 __all__ = ["host"]
-
-EVENT = {"EVENT": "discovered_cert", "LOG_URI": "https://log.example/2026/", "ENTRY_INDEX": "7", "SUMMARY": "found"}
-
-
-async def report(host: Host, *names: str, **environ: str) -> int:
-    runner = attrs.evolve(host.runner(), environ=environ)
-    return await AgentSubcommands(runner=runner).run("report", names)
-
-
-def reported_certificates(host: Host) -> list[tuple[str, str]]:
-    return [
-        (discovered["place"], discovered["file"].partition(":")[2])
-        for discovered in host.server.discovery_report["found"]
-    ]
 
 
 async def test_folder_reports_each_certificate_once_with_the_file_in_use(host: Host) -> None:
@@ -85,37 +69,6 @@ async def test_unreadable_folder_is_not_treated_as_empty(
     assert await report(host, str(host.folder / "live")) == INCOMPLETE
     assert capsys.readouterr().err == 2 * f"{host.folder}/live: Permission denied\n"
     assert scan_for_certificates(host.folder).errors == [f"{host.folder}/live: Permission denied"]
-
-
-async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_server_is_down(
-    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    saved = host.folder / "saved.pem"
-    saved.write_text(CHAIN)
-    state = {"CERTSPOTTER_STATE_DIR": str(host.folder / "certspotter")}
-    queue = host.folder / "certspotter/acme-manager-queue"
-    assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
-    assert host.server.discovery_report["by"] == "certspotter"
-    assert reported_certificates(host) == [("https://log.example/2026#7", str(saved))]
-    assert await report(host, **state, EVENT="error", SUMMARY="a log is down") == OK
-    assert "a log is down" in capsys.readouterr().err
-
-    async def refuse(_: Any, __: Mapping[str, Any]) -> None:
-        raise error
-
-    with monkeypatch.context() as patched:
-        patched.setattr(type(host.server), "report_discovered_certificates", refuse)
-        error: Exception = ServerRejectedRequest("there is no room", 400)
-        assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
-        assert not queue.exists()
-        for error in (ServerRejectedRequest("token expired", 401), ServerUnavailable("no server answered")):
-            assert await report(host, **state, **EVENT | {"ENTRY_INDEX": "8"}, CERT_FILENAME=str(saved)) == OK
-            assert f"{error}. The report is queued in {queue}" in capsys.readouterr().err
-        with pytest.raises(ServerUnavailable):
-            await report(host, **state)
-    assert await report(host, **state) == OK
-    assert reported_certificates(host) == [("https://log.example/2026#8", str(saved))]
-    assert [*queue.iterdir()] == []
 
 
 async def test_protected_keystore_in_a_folder_is_named_and_read_with_its_password(

@@ -1,0 +1,1 @@
+"""Discovery of certificates in files, nmap scans and Certificate Transparency logs."""
