@@ -35,6 +35,7 @@ _ACTIONS_BY_COMMAND = {
     "host.redeploy": ("host.redeliver",),
     "host.remove": ("host.dismiss",),
     "issuer.create": ("issuer.change",),
+    "issuer.inherit": ("issuer.change",),
     "issuer.update": ("issuer.change",),
     "operation.label": ("certificate.label",),
     "operation.move": ("operation.start",),

@@ -39,7 +39,6 @@ COMMANDS_WITHOUT_OWN_ACTION = {
     "whoami",
     # Recorded with the actions of other commands.
     "apply",
-    "issuer inherit",
 }
 
 
