@@ -23,6 +23,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.common.config.model import CommonConfig, IssuerConfig
 from acme_manager.common.ports.issuance import IssuedChain, OrderRequest, RenewalInfo
 from acme_manager.common.storage.keys import build_certificate_path
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import stored_certificate_to_json
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.domain.orders.order import CaOrder
@@ -150,7 +151,10 @@ async def _replace(certificates: int, rng: Random, log_progress: Callable[[str],
     async with open_ca_transport(config, CommonConfig(), {}, metrics, clock, http_transport=_Wire(gate)) as transport:
         client = AcmeClient(transport, CaRetryPolicy.from_config(CommonConfig()))
         ca = _Ca(transport, AcmeIssuer(config, client, None, metrics, clock, lambda _: True), rng)
-        async with open_operating(ari=True, storage=storage, ca=ca, limits="letsencrypt") as operating:
+        async with (
+            open_operating(ari=True, storage=storage, ca=ca, limits="letsencrypt") as operating,
+            run_in_background(operating.renewing.harness.services.renewal.crls),  # early renewals wait for the CRL
+        ):
             started_at = clock.now().timestamp()
             cpu = time.process_time()
             await operating.start(ari=True)
