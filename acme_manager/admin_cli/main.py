@@ -110,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         CliError(f"can't read or write {error.filename or 'a file'}: {error.strerror or error}", advice).show()
         return ExitCode.FAILED
     except click.Abort:
-        print("Interrupted. A request that the server has already received may still finish.", file=sys.stderr)
+        print("Interrupted. A request that the server has already received may still finish.", file=sys.stderr)  # noqa: T201
         return ExitCode.INTERRUPTED
     finally:
         session.close()

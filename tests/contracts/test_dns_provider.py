@@ -16,6 +16,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.rate_limiter import DnsProviderRateLimiter
 from acme_manager.server.dns.rfc2136 import Rfc2136DnsProvider, read_rfc2136_settings
+from acme_manager.shipped_plugin import SHIPPED
 from tests.integration.dns.servers import environ
 from tests.integration.dns.shipped import in_front_of, shipped_source
 from tests.support.program import Address
@@ -26,6 +27,8 @@ from tests.unit.server.dns.fakes import MemoryProvider
 
 ZONE = "example.test"
 NAME = "_acme-challenge.www.example.test"
+# acme-dns can't remove a value, and keeps only the latest two. tests/unit/plugins/test_acmedns.py tests that plugin.
+SHIPPED_NAMES = [plugin.name for plugin in SHIPPED if plugin.name != "acmedns"]
 
 
 @attrs.frozen
@@ -37,7 +40,7 @@ class Zone:
     many: int = 30  # concurrent changes
 
 
-@pytest.fixture(params=["memory", "rfc2136 on BIND", "rfc2136 on Knot", "pdns", "cloudflare", "httpreq", "exec"])
+@pytest.fixture(params=["memory", "rfc2136 on BIND", "rfc2136 on Knot", *SHIPPED_NAMES])
 async def zone(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Zone]:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context

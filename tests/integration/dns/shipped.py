@@ -45,6 +45,7 @@ async def in_front_of(dns: DnsServer, name: str, folder: Path) -> AsyncIterator[
                 "HTTPREQ_PASSWORD": endpoint.password,
             }
         else:
+            assert name == "exec", f"add a mock of the API of the plugin {name} to in_front_of"
             yield {"EXEC_PATH": str(write_program(dns, folder))}
 
 
