@@ -15,8 +15,6 @@ from tests.unit.server.access.routes import NO_BODY, ROUTES, fill_placeholders
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 
-pytestmark = pytest.mark.exhaustive
-
 # Independent of the routes' own declarations: what the path says about a route.
 DESTRUCTIVE_PATH = re.compile(
     r"revoke|revocations$|retire|replace|rotate|lock-out|offboard|withdraw|transfer|move|abort"
@@ -43,6 +41,7 @@ async def is_refused(api, method, url, body=None):
     return response.status_code == 400 and "nothing was changed, because" in await response.get_data(as_text=True)
 
 
+@pytest.mark.exhaustive
 async def test_every_write_refuses_a_preview_and_every_destructive_write_an_unknown_parameter():
     async with open_api() as api:
         writes = list(list_writes(api))
@@ -74,6 +73,7 @@ async def test_every_destructive_route_names_a_preview_that_exists_and_changes_n
             assert descriptions[preview_route].is_dry_run or preview_route.startswith("GET"), route
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("route", API_WRITES, ids=lambda route: route.rule)
 async def test_a_valid_write_with_a_field_that_it_would_ignore_changes_nothing(route, tmp_path):
     """The access matrix has a valid request for every route. An ignored field would let that request succeed."""
@@ -92,6 +92,7 @@ async def test_a_valid_write_with_a_field_that_it_would_ignore_changes_nothing(r
         assert scene.snapshot() == before
 
 
+@pytest.mark.exhaustive
 async def test_parameters_that_change_no_meaning_are_accepted():
     async with open_api() as api:
         certificate = (await api.harness.certificates.request(ALICE, certificate_params())).certificate
