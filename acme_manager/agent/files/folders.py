@@ -25,6 +25,7 @@ import msgspec
 
 from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, CertificatePaths
 from acme_manager.agent.files.permissions import FilePermissions, chmod_preserving_acl, read_file_permissions
+from acme_manager.common.util.files import fsync_folder
 
 OWNER_FULL_ACCESS = 0o700  # an agent that is not root needs these bits
 _DEFAULT_FOLDER_MODE = 0o700
@@ -156,12 +157,6 @@ def find_folder_blocking_user(
     return None
 
 
-def fsync_folder(folder: Path) -> None:
-    """Flush a folder's entries to disk. A failure is ignored: the entries exist, but a crash may lose them."""
-    with _open_folder_descriptor(folder) as descriptor, suppress(OSError):
-        os.fsync(descriptor)
-
-
 def _get_public_folders(paths: CertificatePaths) -> dict[Path, None]:
     """Return `certificate_dir` and, for an unnamed certificate, the issuer's folder in it."""
     return dict.fromkeys((paths.store.parent, paths.certificate.parent))
@@ -221,7 +216,7 @@ def write_text_durably(path: Path, text: str) -> None:
     """Create or replace a file atomically, readable only by its owner. Raises OSError.
 
     Unlike `write_text_atomically`, which is for paths that a user has chosen, this function replaces a symbolic link
-    instead of following it, and flushes the folder. The next write removes a temporary file that a crash has left.
+    instead of following it. The next write removes a temporary file that a crash has left.
     """
     with replace_file_atomically(path, path.with_name(f"{path.name}.new")) as file:
         file.write(text.encode())

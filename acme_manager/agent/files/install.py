@@ -51,7 +51,6 @@ from acme_manager.agent.files.folders import (
     create_certificate_folders,
     create_folder_with_mode,
     create_private_file,
-    fsync_folder,
     lock_folder,
     replace_file_atomically,
     write_text_durably,
@@ -67,6 +66,7 @@ from acme_manager.agent.files.permissions import (
 from acme_manager.agent.files.replaced_keys import save_last_key_copies
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.util.files import fsync_folder
 from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
 

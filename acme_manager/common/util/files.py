@@ -69,9 +69,23 @@ def open_for_atomic_replace(path: Path, privileges: PrivilegeContextFactory = nu
             os.fsync(file.fileno())
             with privileges():
                 temporary_path.replace(path)
+                fsync_folder(path.parent)
         finally:
             with privileges():
                 temporary_path.unlink(missing_ok=True)
+
+
+def fsync_folder(folder: Path) -> None:
+    """Flush a folder's entries to disk. A failure is ignored: the entries exist, but a crash may lose them.
+
+    A writable folder may be unreadable, and some file systems can't flush folders.
+    """
+    with suppress(OSError):
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from stat import S_ISDIR
 from tempfile import gettempdir
 
 import pytest
@@ -34,8 +35,26 @@ def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monk
     file.write_text("old")
     monkeypatch.setattr(os, "fsync", lambda number: synced.append((os.fstat(number).st_size, file.read_text())))
     write_text_atomically(file, "whole")
-    assert synced == [(5, "old")]
+    assert synced == [(5, "old"), (tmp_path.stat().st_size, "whole")]  # the file, then its folder
     assert (file.read_text(), file.stat().st_mode & 0o777) == ("whole", 0o600)
+
+
+@pytest.mark.parametrize("function_name", ["open", "fsync"])
+def test_write_succeeds_if_the_folder_can_not_be_flushed(tmp_path, monkeypatch, function_name):
+    original = getattr(os, function_name)
+    refused = []
+
+    def refuse_folders(target, *arguments, **options):
+        if S_ISDIR(os.fstat(target).st_mode) if isinstance(target, int) else target == tmp_path:
+            refused.append(target)
+            raise OSError(errno.EACCES, "Permission denied")
+        return original(target, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, function_name, refuse_folders)
+        write_text_atomically(tmp_path / "file", "new")
+    assert refused
+    assert (tmp_path / "file").read_text() == "new"
 
 
 def test_failed_write_keeps_old_content_and_leaves_no_temporary_file(tmp_path: Path) -> None:
