@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.web_servers.key_types import SiteCertificate, read_leaf_certificate
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 _CERTBOT_LIVE_DIR = "etc/letsencrypt/live"
 _CERTBOT_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)

@@ -21,8 +21,9 @@ from acme_manager.agent.verification.probe import (
     select_worst_probe_result,
 )
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.host_report import REMOVED_NAME_ERROR
-from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
+from acme_manager.domain.hosts.verification import ServedNameStatus, shares_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 

@@ -23,7 +23,7 @@ from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, Site
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import SINGLE_CERTIFICATE_PROTOCOLS
-from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _ANY_ADDRESS_LABELS = {ANY_IPV4_ADDRESS: "0.0.0.0 (IPv4)", ANY_IPV6_ADDRESS: "[::] (IPv6)"}

@@ -13,9 +13,7 @@ from acme_manager.agent.verification.evidence import EvidenceByIdentity, KnownPo
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.clock import SystemClock
-from acme_manager.domain.hosts.verification import (
-    get_covering_wildcard,
-)
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 
 _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE = 10
 

@@ -15,12 +15,12 @@ from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.sites import PortSites
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
     find_closest_managed_certificate,
     is_key_type_pair,
-    is_name_covered,
     shares_name,
 )
 

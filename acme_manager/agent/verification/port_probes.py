@@ -18,7 +18,7 @@ from acme_manager.common.tls_probe.handshake import fetch_served_certificate, is
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _PROBE_TIMEOUT_SECONDS = 10.0

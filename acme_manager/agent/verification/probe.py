@@ -29,6 +29,7 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.host_report import (
     MISSING_CHAIN_WARNING,
     OTHER_WRONG_SITES_PREFIX,
@@ -37,9 +38,7 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
-    get_covering_wildcard,
     is_key_type_pair,
-    is_name_covered,
     shares_name,
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list

@@ -25,7 +25,7 @@ from acme_manager.agent.web_config.model import (
     SiteAddress,
     list_arguments,
 )
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 _LINE = re.compile(r"[^\n]+")
 _WORD = re.compile(r"""#.*|((?:"[^"]*+"?|'[^']*+'?|\\.|[^\s#"'])++)""")

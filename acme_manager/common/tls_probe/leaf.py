@@ -14,12 +14,10 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificates.client_validation import DefectKind, TrustStore, is_issued_by, validate_as_client
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
-from acme_manager.domain.hosts.verification import (
-    CertificateProperties,
-    is_name_covered,
-)
+from acme_manager.domain.hosts.verification import CertificateProperties
 
 RSA = "RSA"
 ECDSA = "ECDSA"

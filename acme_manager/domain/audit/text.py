@@ -17,9 +17,9 @@ from acme_manager.domain.audit.entries import (
     with_typed_fields,
 )
 from acme_manager.domain.audit.search import AuditSearchCriteria
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.text.search import parse_pasted_host_names, parse_pasted_identifiers
 
 _INFINITIVES: Mapping[str, str] = {

@@ -29,6 +29,7 @@ from acme_manager.domain.certificates.issued import (
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, encryption_to_key_type
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter, parse_label_filter
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES, count_utf8_bytes
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
@@ -134,11 +135,6 @@ class CertificateSelector:
     def _is_issued_before_cutoff(self, certificate: Certificate) -> bool:
         validity = get_validity_period(certificate)
         return validity is None or to_unix_milliseconds(validity.start) < self.issued_before
-
-
-def normalize_serial(text: str) -> str:
-    """Convert a serial number to the stored form, from any format that tools print or that our CSV files use."""
-    return text.lower().lstrip("'").removeprefix("0x").replace(":", "").replace(" ", "").lstrip("0")
 
 
 def get_key_type(certificate: Certificate) -> str:

@@ -26,8 +26,8 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.name_constraints import NameConstraintChecker
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, normalize_name
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
-from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.times import format_utc_time
 

@@ -23,6 +23,7 @@ from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, iter_certificates_in_text
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS
 from acme_manager.domain.hosts.verification import (
@@ -339,7 +340,7 @@ def classify_discovered_certificate(
     if not managed and (served_times or not any(record.is_from_ct_log for record in records)):
         managed = successor
     if managed is not None:
-        is_current = origin is not None and origin.serial.lower().lstrip("0") == records[0].serial
+        is_current = origin is not None and normalize_serial(origin.serial) == records[0].serial
         # Hosts get a day, or until the expiry.
         grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends)
         is_served_late = bool(served_times) and max(served_times) > grace_end

@@ -13,6 +13,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.client_validation import ClientVerdict, DefectKind
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.certificates.keys import has_purpose
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.endpoints.state import MISSING_CERTIFICATE_PREFIX, EndpointProblem, EndpointProblemCode
 from acme_manager.domain.health.reasons import compute_expiry_warning_time
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds, to_unix_milliseconds
@@ -48,7 +49,7 @@ class ServedChain(msgspec.Struct, frozen=True, kw_only=True):
 
 def has_current_serial(certificate: Certificate, serial: str) -> bool:
     """Return True if a serial number, in lower-case hex, is that of the certificate's current version."""
-    return certificate.serial.lower().lstrip("0") == serial
+    return normalize_serial(certificate.serial) == serial
 
 
 def find_certificate_problems(served: ServedChain, now: datetime, *, allow_untrusted: bool) -> list[EndpointProblem]:

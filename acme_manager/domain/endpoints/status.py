@@ -15,10 +15,10 @@ from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
-from acme_manager.domain.hosts.verification import get_covering_wildcard
 
 _MAX_ENDPOINTS_PER_ALERT = 5
 _RANK_BY_LEVEL = {level: rank for rank, level in enumerate(HealthLevel)}

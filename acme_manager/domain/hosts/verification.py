@@ -6,10 +6,12 @@ The agent applies this rule to the certificates that services serve, and the ser
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 
 import msgspec
+
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 
 class ServedNameStatus(enum.StrEnum):
@@ -32,16 +34,6 @@ class CertificateProperties(msgspec.Struct, frozen=True):
     ends: datetime  # notAfter
     issuer: str = ""  # the organization of the CA, which stays when the CA rotates intermediates; empty: unknown
     self_signed: bool = False
-
-
-def get_covering_wildcard(name: str) -> str:
-    """Return the wildcard that covers a name: `*.example.com` for `www.example.com`."""
-    return f"*.{name.partition('.')[2]}"
-
-
-def is_name_covered(names: Collection[str], name: str) -> bool:
-    """Return True if a certificate with these names is valid for `name`. A wildcard covers one label (RFC 9525)."""
-    return name in names or get_covering_wildcard(name) in names
 
 
 def classify_served_certificate(

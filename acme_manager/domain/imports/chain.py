@@ -28,8 +28,8 @@ from acme_manager.domain.certificates.keys import (
     split_chain,
 )
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.discovery.pem_files import is_ca_certificate
-from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import KIB, MAX_IMPORTED_CHAIN_BYTES, truncate_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 

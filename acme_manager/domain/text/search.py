@@ -14,8 +14,9 @@ import msgspec
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.key_types import KEY_TYPE_PATTERN, recognize_key_type
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.limits.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
 
 _NUMBER_LABEL = re.compile(
@@ -168,7 +169,7 @@ def _list_search_spellings(word: str) -> Sequence[str]:
     elif site := _HOST_WITH_PORT_OR_PATH.fullmatch(name):
         spellings.append(site[1])
         if "://" in word:  # a URL also finds the wildcard certificate that may be served there
-            spellings.append(f"*.{site[1].partition('.')[2]}")
+            spellings.append(get_covering_wildcard(site[1]))
     else:
         spellings.append(name)
     with suppress(ValueError):

@@ -29,7 +29,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.certificates.validation import list_addresses_as_dns_names, list_unrequested_identities
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time, to_unix_milliseconds

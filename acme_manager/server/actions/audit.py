@@ -35,7 +35,8 @@ from acme_manager.domain.audit.text import (
     get_audit_result,
     get_silenced_alert_title,
 )
-from acme_manager.domain.bulk_operations.operation import normalize_serial, parse_rfc3339_to_milliseconds
+from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.text.search import parse_pasted_identifiers

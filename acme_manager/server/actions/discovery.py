@@ -16,10 +16,11 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.certificates import format_audit_names
 from acme_manager.domain.audit.changes import describe_field_changes
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.keys import format_exported_fingerprint
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.discovery.discovered import (
     DiscoveredCertificateStatus,
     DiscoveryReport,
@@ -27,7 +28,6 @@ from acme_manager.domain.discovery.discovered import (
     extract_discovery_fields,
 )
 from acme_manager.domain.health.status_labels import OUTDATED_ON_HOST_LABEL
-from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_timestamp

@@ -6,7 +6,7 @@ import attrs
 import msgspec
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.private_ca.ca_hierarchy import find_root_certificates
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339

@@ -26,10 +26,10 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationKind,
     BulkOperationState,
     CertificateSelector,
-    normalize_serial,
 )
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.key_labels import format_key_type
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams, RevocationReason, parse_revocation_reason

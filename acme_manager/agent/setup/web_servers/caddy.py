@@ -32,8 +32,8 @@ from acme_manager.agent.web_config.model import (
     Directive,
     split_host_and_port,
 )
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.hosts.service_snippets import CADDY
-from acme_manager.domain.hosts.verification import get_covering_wildcard
 
 CONFIG = CADDY_CONFIG
 _SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)

@@ -16,8 +16,8 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
-from acme_manager.domain.hosts.verification import is_name_covered
 
 _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
 RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts

@@ -43,8 +43,8 @@ from acme_manager.agent.web_config.model import (
     Site,
     list_arguments,
 )
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.hosts.service_snippets import HAPROXY
-from acme_manager.domain.hosts.verification import get_covering_wildcard
 
 CONFIG = HAPROXY_CONFIG
 _SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script

@@ -12,7 +12,7 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.domain.certificates.keys import LeafCertificateInfo, parse_leaf_certificate
-from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 
 
 class NameMatch(enum.IntEnum):

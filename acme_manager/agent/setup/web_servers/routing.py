@@ -10,7 +10,7 @@ import msgspec
 
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, SiteCertificate
 from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 Address = tuple[str, int]
 ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})

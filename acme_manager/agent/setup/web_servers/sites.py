@@ -12,7 +12,7 @@ from acme_manager.agent.setup.web_servers.change import WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, Address, Listener
 from acme_manager.agent.web_config.model import Directive
-from acme_manager.domain.hosts.verification import get_covering_wildcard, is_name_covered
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 
 
 class EditableSite(msgspec.Struct, frozen=True, kw_only=True, eq=False):

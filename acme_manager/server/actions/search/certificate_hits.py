@@ -12,8 +12,8 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.text import format_audit_actor
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     build_page_url,

@@ -11,11 +11,11 @@ from acme_manager.common.errors import CertificateNotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.text import format_audit_title
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.text.search import GlobalQuery, is_unique_identifier
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.audit import AuditFilterQuery, build_audit_search

@@ -17,13 +17,13 @@ from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.token import Token, token_from_json, token_to_json
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     CERTIFICATE_FIELDS,
     Certificate,
     FieldChangeEffect,
     certificate_from_json,
 )
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.server.services.collections.declaration import Declaration
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.collections.synchronizer import Difference

@@ -22,10 +22,10 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationFailure,
     BulkOperationKind,
     BulkOperationState,
-    normalize_serial,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates, list_current_and_previous_serials
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list

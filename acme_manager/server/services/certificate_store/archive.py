@@ -19,7 +19,6 @@ import msgspec
 from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -30,6 +29,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import NotIndexed
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention

@@ -19,6 +19,7 @@ from acme_manager.domain.audit.entries import with_typed_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.audit.log import AuditLog
@@ -111,7 +112,7 @@ async def find_shared_names(state: ClusterState, certificates: Collection[Certif
     if by_name:
         async for existing in state.certificates.iter_records_cooperatively():
             for name in _lowercase_names(existing):
-                for new in (*by_name.get(name, ()), *by_name.get(f"*.{name.partition('.')[2]}", ())):
+                for new in (*by_name.get(name, ()), *by_name.get(get_covering_wildcard(name), ())):
                     was_issued_later = existing.key in new_keys and existing.issued_at > new.issued_at
                     has_other_owner = existing.owner not in {new.owner, SERVER_OWNER}
                     if has_other_owner and not was_issued_later and not is_same_certificate(existing, new):

@@ -19,7 +19,6 @@ from acme_manager.common.ports.cluster import SharedMap
 from acme_manager.common.ports.storage import SecretVersionInfo
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -36,6 +35,7 @@ from acme_manager.domain.certificates.keys import (
     parse_csr,
     parse_leaf_certificate,
 )
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds

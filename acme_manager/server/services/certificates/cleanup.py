@@ -35,7 +35,6 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.storage import SecretVersionInfo, Storage
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     CertificateId,
     StoredCertificate,
@@ -54,6 +53,7 @@ from acme_manager.domain.certificates.cleanup import (
     plan_version_cleanup,
 )
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import parse_go_time, to_unix_milliseconds
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog

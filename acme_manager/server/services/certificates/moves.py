@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Scope, has_token_expired
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
@@ -24,6 +23,7 @@ from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier
 from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
 from acme_manager.domain.certificates.issued import detach_from_storage_path
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.access.teams.owners import OwnerDirectory

@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.names import (
     collect_certificate_names,
     normalize_name,
 )
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.versions.check import list_version_warnings
@@ -90,7 +91,7 @@ class CertificateReader:
         self, names: Collection[Identifier], access: CertificateAccessFilter
     ) -> Sequence[Certificate]:
         """Return the visible certificates that are valid for all of these names, also by a wildcard."""
-        name_variants = [{name.value, f"*.{name.value.partition('.')[2]}"} for name in names]
+        name_variants = [{name.value, get_covering_wildcard(name.value)} for name in names]
         visible = CooperativeIterator(self.list(access) if name_variants else ())
         return [
             certificate

@@ -17,13 +17,13 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
     is_server_certificate,
 )
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate

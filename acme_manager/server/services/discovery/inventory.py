@@ -24,6 +24,7 @@ from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names, guess_dns_zone
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     AGENT_SOURCE_TEMPLATE,
@@ -40,7 +41,6 @@ from acme_manager.domain.discovery.discovered import (
     find_managed_successor,
     parse_discovery_report,
 )
-from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.server.services.collections.collection import Collection

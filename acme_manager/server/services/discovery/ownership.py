@@ -7,6 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from acme_manager.domain.access.patterns import NamePatternMatcher
 from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.server.services.state.team_index import TeamIndex
 
 
@@ -22,7 +23,7 @@ class OwnedNames:
         self._certificate_names = certificate_names
 
     def __contains__(self, name: str) -> bool:
-        wildcard = f"*.{name.partition('.')[2]}"
+        wildcard = get_covering_wildcard(name)
         if name in self._certificate_names or wildcard in self._certificate_names:
             return True
         return self._has_patterns and self._patterns.matches_name(name)

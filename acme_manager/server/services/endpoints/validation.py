@@ -14,10 +14,10 @@ from acme_manager.common.tls_probe.starttls import STARTTLS_PROTOCOLS
 from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType, collect_certificate_names, parse_identifier
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy, IpAddress
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
 from acme_manager.domain.hosts.host_report import validate_host_name
-from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.server.services.runtime.dependencies import NodeContext
 

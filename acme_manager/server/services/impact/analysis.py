@@ -13,11 +13,11 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.access.token import Token, has_token_expired
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation

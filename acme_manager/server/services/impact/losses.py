@@ -20,8 +20,8 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards

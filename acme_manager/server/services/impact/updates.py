@@ -17,7 +17,7 @@ from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier, parse_san_leniently
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds

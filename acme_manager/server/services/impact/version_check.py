@@ -20,7 +20,7 @@ from acme_manager.domain.certificates.keys import (
     parse_leaf_certificate,
 )
 from acme_manager.domain.certificates.names import parse_san_leniently
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import RevocationReason

@@ -32,7 +32,7 @@ from acme_manager.domain.certificates.labels import validate_labels
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
-from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.request_bodies import PreflightResult

@@ -15,8 +15,8 @@ from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, Unava
 from acme_manager.common.ports.issuance import TrustBundle
 from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.builtin import get_newest_root

@@ -12,10 +12,10 @@ from datetime import datetime, timedelta
 import attrs
 
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import certificates_have_same_key
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificate_store.archive import CertificateArchive

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import IssuanceFailed, StorageDenied, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.client_validation import DefectKind, validate_as_client
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.certificate_store.store import CertificateStore

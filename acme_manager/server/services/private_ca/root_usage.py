@@ -10,8 +10,8 @@ import attrs
 from cryptography import x509
 
 from acme_manager.common.util.concurrency import map_concurrently
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, find_root_certificates
 from acme_manager.server.services.certificate_store.store import CertificateStore

@@ -20,7 +20,6 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.common.util.concurrency import raise_on_timeout
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -29,6 +28,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.identity import is_replacement
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCertificate, attach_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher

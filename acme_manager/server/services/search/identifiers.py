@@ -8,9 +8,9 @@ from collections.abc import Set as AbstractSet
 
 from cryptography import x509
 
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
+from acme_manager.domain.certificates.serials import normalize_serial
 
 _DIGEST_BYTES = 8
 

@@ -10,8 +10,8 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.audit.actions import REVOKE_ACTION
 from acme_manager.domain.audit.entries import AuditRecord, exclude_known_entries
 from acme_manager.domain.audit.search import AuditSearchCriteria
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.segments import AuditSegmentStore

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import attrs
 
 from acme_manager.common.ports.cluster import SharedMap
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.server.services.state.tables import LazyCertificateIndex, ObservableTable
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
-from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus

@@ -10,8 +10,8 @@ from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token, has_token_expired
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.audit.log import AuditLog

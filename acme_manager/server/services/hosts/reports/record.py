@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.storage import keys
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import build_version_key
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.hosts.host_report import (
     MAX_CRLS,
     AgentHostReport,

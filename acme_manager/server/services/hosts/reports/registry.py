@@ -29,11 +29,12 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import SharedMap
 from acme_manager.common.util.concurrency import CooperativeIterator, temporarily_append
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
@@ -41,7 +42,6 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     validate_host_report,
 )
-from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import RevocationLookup

@@ -17,9 +17,9 @@ from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter, Owner, OwnerData
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.health.status_labels import (

@@ -9,7 +9,7 @@ import trio
 
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
-from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.index import HostIndex

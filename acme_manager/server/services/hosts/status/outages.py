@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.alerts.forecast import PredictedOutage
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds

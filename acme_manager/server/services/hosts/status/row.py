@@ -10,8 +10,8 @@ import msgspec
 
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import InstalledCertificate
