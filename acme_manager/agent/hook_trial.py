@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from acme_manager.agent.commands import HookCommand
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.hook_command import HookCommand
 from acme_manager.agent.state.model import LocalDeploymentState, group_deployments_by_command
 
 

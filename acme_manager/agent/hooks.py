@@ -15,10 +15,10 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.agent.commands import HookCommand, run_hook_command
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
+from acme_manager.agent.hook_command import HookCommand, run_hook_command
 from acme_manager.agent.planning.model import PlannedStep, StepAction
 from acme_manager.agent.planning.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
 from acme_manager.agent.reload_advice import describe_failed_reload

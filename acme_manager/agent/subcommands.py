@@ -23,7 +23,6 @@ from rich.console import Console
 from rich.text import Text
 
 from acme_manager.agent.apply import PlanExecutor
-from acme_manager.agent.commands import run_hook_command
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.config.removal import remove_config_entry
@@ -33,6 +32,7 @@ from acme_manager.agent.files.install import list_files_to_remove
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.files.retained_keys import list_retained_key_files
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.hook_command import run_hook_command
 from acme_manager.agent.hook_trial import plan_hook_trial
 from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.matching import (

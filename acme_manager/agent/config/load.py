@@ -22,7 +22,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.commands import HookCommand
 from acme_manager.agent.config.ineffective import find_ineffective_settings
 from acme_manager.agent.config.model import (
     MODE_SETTINGS,
@@ -45,6 +44,7 @@ from acme_manager.agent.config.warnings import (
 from acme_manager.agent.files.folders import (
     write_text_durably,
 )
+from acme_manager.agent.hook_command import HookCommand
 from acme_manager.common.config import readers
 from acme_manager.common.config.document import (
     KeyPath,

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.commands import SHELL_SYNTAX_ADVICE, HookCommand
 from acme_manager.agent.config.device_types import describe_unsupported_key_type, get_certificate_slots
 from acme_manager.agent.config.model import (
     CommonSection,
@@ -36,6 +35,7 @@ from acme_manager.agent.files.layout import (
     get_certificate_paths,
 )
 from acme_manager.agent.files.permissions import FileOwnership
+from acme_manager.agent.hook_command import SHELL_SYNTAX_ADVICE, HookCommand
 from acme_manager.common.config.document import (
     PASTED_KEY_MESSAGE,
     KeyPath,

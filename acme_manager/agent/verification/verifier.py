@@ -20,9 +20,9 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.commands import HookCommand, run_hook_command
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.hook_command import HookCommand, run_hook_command
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.trust_store import read_trusted_roots

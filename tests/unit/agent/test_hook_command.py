@@ -15,7 +15,7 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.agent.commands import CHANGED_ENV_VAR, HookCommand, run_hook_command
+from acme_manager.agent.hook_command import CHANGED_ENV_VAR, HookCommand, run_hook_command
 from acme_manager.common.util.concurrency import run_in_background
 from tests.support.mounts import MOUNTS
 
@@ -72,7 +72,7 @@ async def test_command_runs_on_a_full_disk_and_its_failure_is_explained(monkeypa
 @pytest.mark.exhaustive
 @MOUNTS
 def test_failure_explains_the_restrictions_on_root() -> None:
-    there = "from tests.unit.agent.test_commands import run; import trio; print(trio.run(run, 'false'))"
+    there = "from tests.unit.agent.test_hook_command import run; import trio; print(trio.run(run, 'false'))"
     closed = 'mount --bind /etc /etc; mount -o remount,bind,ro /etc; exec setpriv --bounding-set=-setuid "$@"'
     confined = ["unshare", "--mount", "sh", "-ec", closed, "sh", sys.executable, "-c", there]
     output = subprocess.run(confined, capture_output=True, text=True, timeout=60, check=True).stdout
