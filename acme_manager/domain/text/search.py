@@ -96,8 +96,13 @@ def parse_pasted_identifiers(text: str) -> AbstractSet[str]:
 
     Digits alone can be hexadecimal or decimal. The result is empty for any other text than one number.
     """
+    return frozenset(_list_number_readings(text))
+
+
+def _list_number_readings(text: str) -> Sequence[str]:
+    """Return a pasted number read as hexadecimal and then, if plausible, as decimal. Both results are in hex."""
     if len(text) > MAX_TEXT_BYTES:
-        return frozenset()
+        return []
     unlabeled, label_count = _NUMBER_LABEL.subn("", _fold_pasted_text(text))
     number = unlabeled.strip().strip("'\"")
     both_notations = _DECIMAL_AND_HEX.fullmatch(number)
@@ -105,11 +110,29 @@ def parse_pasted_identifiers(text: str) -> AbstractSet[str]:
         number = both_notations[1]
     is_marked = label_count or number.startswith("0x") or ":" in number
     if not _WHOLE_NUMBER.fullmatch(number) or not (is_marked or len(number) >= _MIN_UNLABELED_NUMBER_CHARACTERS):
-        return frozenset()
-    identifiers = {normalize_serial(re.sub(r"[\s-]", "", number))}
+        return []
+    readings = [normalize_serial(re.sub(r"[\s-]", "", number))]
     if _DECIMAL.fullmatch(number):
-        identifiers.add(f"{int(number):x}")
-    return identifiers - {""}
+        readings.append(f"{int(number):x}")
+    return [reading for reading in readings if reading]
+
+
+def list_serial_readings(text: str) -> Sequence[str]:
+    """Return the numbers, in the stored form, that the text of a serial number field can stand for.
+
+    The hexadecimal reading is first. A decimal reading follows for 30 to 49 digits without a leading zero. Unlike in a
+    search, a number may be short or grouped irregularly, and a labeled fingerprint has no reading.
+    """
+    folded = _fold_pasted_text(text).strip()
+    if any(not label.startswith("serial") for label in _NUMBER_LABEL.findall(folded)):
+        return []
+    readings = _list_number_readings(folded)
+    if folded.startswith(("0", "serial=")):  # `openssl x509 -serial` prints hex
+        readings = readings[:1]
+    digits = normalize_serial(folded.removeprefix("serial=").replace("-", ""))
+    if not readings and digits and set(digits) <= set(string.hexdigits):
+        return [digits]
+    return readings
 
 
 def parse_pasted_host_names(text: str) -> AbstractSet[str]:
@@ -142,11 +165,13 @@ def _split_words(text: str) -> list[str]:
 
 
 def parse_pasted_serial(text: str) -> str:
-    """Convert a pasted serial number in any notation to the stored form."""
+    """Convert a serial number, also an item of a pasted list, to the stored form. Prefers the decimal reading."""
     if len(text) > MAX_TEXT_BYTES:  # no notation is this long
         return normalize_serial(text)
     words = _split_words(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
-    return normalize_serial(_list_search_spellings(words[0])[-1] if len(words) == 1 else text)
+    number = clean_pasted_name(words[0].strip(",;")) if len(words) == 1 else text
+    readings = list_serial_readings(number)
+    return readings[-1] if readings else normalize_serial(number)
 
 
 def matches_search_terms(terms: SearchTerms, text: str) -> bool:

@@ -23,6 +23,7 @@ from acme_manager.domain.private_ca.builtin import get_newest_root
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, certificate_to_pem, find_root_certificates
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.search import list_serial_readings
 from acme_manager.domain.times import format_utc_time
 from acme_manager.server.issuance.vault_pki import PkiIssuer
 from acme_manager.server.services.audit.context import store_audit_intent
@@ -84,13 +85,17 @@ class Revoked(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_serial(text: str, field: str) -> int:
-    """Parse a serial number in hex, as OpenSSL, browsers and Vault print it. Raises InvalidRequest."""
-    digits = normalize_serial(text.strip().lower().removeprefix("serial=").replace("-", ""))
-    if not _SERIAL_PATTERN.fullmatch(digits):
+    """Parse a pasted serial number. Digits alone are hex, unless they are too many for that. Raises InvalidRequest."""
+    return _parse_possible_serials(text, field)[0]
+
+
+def _parse_possible_serials(text: str, field: str) -> Sequence[int]:
+    serials = [int(digits, 16) for digits in list_serial_readings(text) if _SERIAL_PATTERN.fullmatch(digits)]
+    if not serials:
         raise InvalidRequest(
             f"invalid '{field}' parameter: enter a serial number of up to 40 hex digits, such as 1f:a0:03", field
         )
-    return int(digits, 16)
+    return serials
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -252,9 +257,10 @@ class PrivateCaService:
         """Revoke the certificate with a serial number. Also raises InvalidRequest and Conflict.
 
         Without `force`, a serial number that neither the engine nor the server knows is refused: it may be mistyped.
+        An unknown number that may be decimal is refused even with `force`.
         """
         ca = self.get(issuer)
-        serial = parse_serial(text, "serial")
+        serial, *decimal_readings = _parse_possible_serials(text, "serial")
         published = await ca.read_published()
         _reject_ca_serial(published, serial, "serial")
         certificate = await self._find_certificate_by_serial(ca, published, serial)
@@ -268,6 +274,12 @@ class PrivateCaService:
                 "has not expired, and has keyUsage cRLSign"
             )
         unlisted = [signer for signer in signers if signer.crl and serial not in signer.crl.serials]
+        if unlisted and decimal_readings:
+            raise InvalidRequest(
+                f"the serial number {serial:x} can be decimal or hexadecimal, so nothing was revoked. Enter "
+                f"{decimal_readings[0]:#x} if the number is decimal, or {serial:#x} if it is hexadecimal",
+                "serial",
+            )
         if unlisted and not force:
             raise InvalidRequest(
                 f"neither the server nor the CA has a record of the serial number {serial:x}. Check it for typing "
