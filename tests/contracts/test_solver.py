@@ -166,7 +166,7 @@ async def test_challenge_is_removed_after_error_or_cancellation(stage: SolverHar
 
 async def test_two_challenges_for_one_name_coexist(stage: SolverHarness) -> None:
     if stage.solver.type == "tls-alpn-01":
-        pytest.skip("they take turns: tests/unit/server/services/issuers/test_solvers.py")
+        pytest.skip("this solver handles one order at a time, which test_solvers.py covers")
     first = stage.challenge("a", "one")
     second = stage.challenge("a", "two")
     async with stage.solver.present(await stage.solver.plan_records([first])):

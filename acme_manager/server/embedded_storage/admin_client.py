@@ -72,12 +72,27 @@ class BaoAdminClient:
         down_error = EmbeddedStorageFailed(
             f"the server is running, but its embedded storage in {folder} is down: see the server log"
         )
+        was_down = False
         with raise_on_timeout(RESTART_TIMEOUT_SECONDS, down_error):
             while not await self.is_responding():
                 if not is_storage_folder_locked(folder):
                     return False
+                was_down = True
                 await trio.sleep(_RESTART_POLL_SECONDS)
+        if was_down:
+            await self._wait_for_active_node()
         return True
+
+    async def _wait_for_active_node(self) -> None:
+        """Give a restarted OpenBao time to unseal and elect. If that fails, the command's own request reports why."""
+        with trio.move_on_after(RESTART_TIMEOUT_SECONDS):
+            while True:
+                try:
+                    await self.log_in()
+                except (VaultNoResponseError, VaultResponseError):
+                    await trio.sleep(_RESTART_POLL_SECONDS)
+                else:
+                    return
 
     async def log_in(self) -> None:
         """Log in. That is a write, so it succeeds only if the whole cluster works. Raises NoResponse, ErrorResponse."""

@@ -128,7 +128,7 @@ async def test_frozen_active_server_allows_reads_and_fails_the_write_check(
     cluster: OpenBaoCluster, config: VaultConfig, folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not product().standbys_read:
-        pytest.skip("its standbys hang, too")
+        pytest.skip("the standbys of this storage program hang with the active node")
     monkeypatch.setattr("acme_manager.common.storage.vault._WRITE_CHECK_INTERVAL_SECONDS", 0.0)
     active, standby = await cluster.active(), await cluster.standby()
     [other] = [server for server in cluster.servers if server.url not in {active.url, standby.url}]

@@ -263,7 +263,7 @@ async def test_certificate_that_cannot_be_installed_is_not_ordered(
     assert host.server.calls == ["create"]
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root can give files away")
+@pytest.mark.skipif(os.geteuid() == 0, reason="the test needs a user other than root")
 async def test_certificate_for_another_owner_is_not_ordered_without_root(host: Host) -> None:
     host.configure({**A, "owner": "root"})
     assert "can't change the owner of the files to root" in (await host.run()).problems[0]
