@@ -60,7 +60,7 @@ persistence:
   # Enough for 10,000 certificates. Use 10Gi for 100,000.
   # Kubernetes rejects later changes in this section. To grow the volumes, edit their claims instead.
   size: 2Gi
-  # Default: the cluster's default StorageClass.
+  # Default: the cluster's default StorageClass. "-" means no class, for volumes that you create manually.
   storageClass: ""
   labels: {}
   annotations: {}
@@ -262,6 +262,7 @@ statefulSetAnnotations: {}
 updateStrategy: {}
 podAnnotations: {}
 podLabels: {}
+# A constraint without labelSelector applies to the nodes of this release.
 topologySpreadConstraints: []
 # Default: prefer a different Kubernetes node for each pod.
 affinity: {}

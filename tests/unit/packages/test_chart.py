@@ -444,6 +444,18 @@ def test_network_objects_fit_argo_cd_ingress_nginx_and_openshift() -> None:
     assert any({"port": 5353, "protocol": "UDP"} in rule.get("ports", ()) for rule in egress)
 
 
+def test_dash_means_no_storage_class_and_spread_constraints_select_the_nodes_by_default() -> None:
+    constraint = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"}
+    own_constraints = [constraint | {"labelSelector": selector} for selector in ({}, {"matchLabels": {"team": "pki"}})]
+    values = {"persistence": {"storageClass": "-"}, "topologySpreadConstraints": [constraint, *own_constraints]}
+    nodes = render(json.dumps(values))["StatefulSet", "pki-acme-manager"]["spec"]
+    assert nodes["volumeClaimTemplates"][0]["spec"]["storageClassName"] == ""
+    assert nodes["template"]["spec"]["topologySpreadConstraints"] == [
+        constraint | {"labelSelector": nodes["selector"]},
+        *own_constraints,
+    ]
+
+
 def test_chart_has_no_symbolic_links_which_flux_would_drop() -> None:
     assert [path for path in CHART.rglob("*") if path.is_symlink()] == []
 

@@ -67,6 +67,7 @@ def check(values, installed, secrets=(SECRET,)):
         ("{nameOverride: other, fullnameOverride: pki-acme-manager}", "the selector"),
         ("persistence: {size: 2G}", "persistence.size can't change"),
         ("persistence: {storageClass: fast}", "are all Pending, uninstall"),
+        ("persistence: {storageClass: '-'}", "persistence.storageClass can't change"),
         ("persistence: {labels: {team: pki}}", "persistence.labels can't change"),
         ("clusterDomain: corp.local", "keep 'cluster.local'"),
         ("extraArgs: [-ring.instance-port, '7000']", "keep '7946'"),

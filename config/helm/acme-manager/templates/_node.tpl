@@ -17,7 +17,16 @@ spec:
   {{- include "acme-manager.podSettings" . | nindent 2 }}
   {{- with .Values.topologySpreadConstraints }}
   topologySpreadConstraints:
-    {{- toYaml . | nindent 4 }}
+    {{- range . }}
+    - {{ omit . "labelSelector" | toYaml | indent 6 | trim }}
+      labelSelector:
+        {{- if kindIs "map" .labelSelector }}
+        {{- toYaml .labelSelector | nindent 8 }}
+        {{- else }}
+        matchLabels:
+          {{- include "acme-manager.selectorLabels" (list $ "server") | nindent 10 }}
+        {{- end }}
+    {{- end }}
   {{- end }}
   affinity:
     {{- with .Values.affinity }}

@@ -166,7 +166,7 @@ Pods get only the hash of the API key. Mode 288 is 0440, and mode 360 is 0550, w
 {{- define "acme-manager.dataClaimSpec" -}}
 accessModes: [ReadWriteOnce]
 {{- with .Values.persistence.storageClass }}
-storageClassName: {{ quote . }}
+storageClassName: {{ ternary "" . (eq . "-") | quote }}
 {{- end }}
 resources:
   requests:

@@ -139,8 +139,8 @@ def _check_immutable_fields(installed: Release, new: Release) -> Iterator[str]:
     size = dig(old_claim, "spec", "resources", "requests", "storage")
     if parse_bytes(size) != parse_bytes(dig(new_claim, "spec", "resources", "requests", "storage")):
         yield f"persistence.size can't change: set the value to {size}. To grow the volumes, edit {claims}"
-    storage_class = old_claim["spec"].get("storageClassName", "")
-    if storage_class != new_claim["spec"].get("storageClassName", ""):
+    storage_class = _get_storage_class_value(old_claim)
+    if storage_class != _get_storage_class_value(new_claim):
         yield (
             f"persistence.storageClass can't change from '{storage_class}'. If {claims} are all Pending, uninstall the "
             "release, delete those claims, and install again. Otherwise, keep the value, or restore a backup into a "
@@ -252,3 +252,11 @@ def _check_embedded_pod(installed: Release, new: Release) -> Iterator[str]:
             f"the user {user} can't read the files of the user {old_user}: also change podSecurityContext.fsGroup, or "
             "set podSecurityContext.fsGroupChangePolicy to Always"
         )
+
+
+def _get_storage_class_value(claim: dict) -> str:
+    """Return the value of persistence.storageClass that renders this claim."""
+    name = claim["spec"].get("storageClassName")
+    if name is None:
+        return ""
+    return name or "-"
