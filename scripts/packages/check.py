@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.packages import check_glibc, check_programs, check_restore, images
-from scripts.packages.release import print_build_step
+from scripts.packages import check_glibc, check_programs, check_restore, debian, images
+from scripts.packages.release import LOCAL_DIST, print_build_step
 from scripts.packages.system import SUITES, DebianContainer, Failed, boot_container
 from scripts.support.markdown_pages import blocks
 
@@ -137,6 +137,8 @@ def main() -> None:
                 check_package_lifecycle(root)
             print_build_step("lose nodes, and restore a backup")
             check_restore.check_disaster_recovery(Path(folder), DIST)
+            print_build_step("build the packages for this machine alone")
+            check_local_build()
         except Failed as error:
             sys.exit(f"failed: {error}")
     print_build_step("all is well")
@@ -175,6 +177,19 @@ def check_wheel(venv: Path) -> None:
     subprocess.run([*install, *DIST.glob("*.whl")], check=True)
     for kind in ("dns", "destinations"):
         subprocess.run([venv / "bin/python", "-I", check_programs.START, kind], check=True, stdout=subprocess.DEVNULL)
+
+
+def check_local_build() -> None:
+    """Check that `scripts/release --local` builds the packages that were tested. Raises Failed."""
+    subprocess.run([ROOT / "scripts/release", "--local"], check=True)
+    packages = {path.name.partition("_")[0].removeprefix("acme-manager-"): path for path in LOCAL_DIST.iterdir()}
+    if set(packages) != {"server", "openbao", "lego", "client-packages"}:
+        raise Failed(f"--local builds the wrong packages: {sorted(packages)}")
+    del packages["client-packages"]  # a release can have the agent for more architectures
+    for package in packages.values():
+        if debian.compute_content_digest(package) != debian.compute_content_digest(DIST / package.name):
+            raise Failed(f"{package.name} from --local differs from the release's package")
+    shutil.rmtree(LOCAL_DIST)  # not part of the release
 
 
 def check_package_lifecycle(root: Path) -> None:

@@ -6,6 +6,7 @@ import argparse
 import hashlib
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from scripts.packages.wheels import MACHINES, WheelConflictError
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
+LOCAL_DIST = DIST / "local"
 VENV_BIN_DIR = Path(sys.prefix, "bin")
 
 # The licences that libraries may have. Each permits redistribution in a package that includes the licence text.
@@ -49,6 +51,11 @@ def main() -> None:
     parser.add_argument("--sign", metavar="KEY", help="sign packages, repositories and checksums with this key of gpg")
     parts = parser.add_mutually_exclusive_group()
     parts.add_argument(
+        "--local",
+        action="store_true",
+        help="build only the Debian packages for a server on this machine, into dist/local/",
+    )
+    parts.add_argument(
         "--agent", action="store_true", help="build nothing but the agent's packages for this machine, into dist/agent/"
     )
     parts.add_argument(
@@ -59,13 +66,19 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.containers and os.geteuid() != 0:
         parser.error("only root can build images")
+    if arguments.local and arguments.architecture:
+        parser.error("--local builds for this machine's architecture: leave out --architecture or --local")
     commit = run_git("rev-parse", "HEAD")
+    if run_git("status", "--porcelain", "--untracked-files=no"):
+        print(f"warning: uncommitted changes are not built, only the commit {commit[:8]}", file=sys.stderr)
     architectures = arguments.architecture or [*MACHINES]
     with TemporaryDirectory() as folder:
         work = Path(folder)
         (work / "libraries").mkdir()
         try:
-            if arguments.agent:
+            if arguments.local:
+                build_local_packages(LOCAL_DIST, commit, work, arguments.sign)
+            elif arguments.agent:
                 build_agent(DIST / "agent", commit, work, arguments.sign)
             elif arguments.containers:
                 build_containers(DIST / "containers", commit, work, arguments.sign)
@@ -73,6 +86,33 @@ def main() -> None:
                 build_release(DIST, commit, architectures, work, arguments.sign)
         except (WheelConflictError, subprocess.CalledProcessError) as error:
             sys.exit(f"no release: {error}")
+
+
+def build_local_packages(out: Path, commit: str, work: Path, key: str | None) -> None:
+    """Build the four Debian packages of a server for this architecture, once.
+
+    The agent is built as an RPM too, so that the server can enroll hosts of all distributions.
+    """
+    architecture = images.get_native_architecture()
+    print_build_step("[1/5] build the wheel and the manual")
+    agent_builder = prepare_package_builder(work / "packages", commit, work, compressed=True)
+    builder = msgspec.structs.replace(agent_builder, formats=DEBIAN)
+    print_build_step("[2/5] download the server's libraries, and build its package")
+    builder.program(SERVER, architecture)
+    print_build_step("[3/5] download OpenBao, and build its package")
+    builder.build_openbao_package(architecture)
+    print_build_step("[4/5] download lego, and build its package")
+    builder.build_lego_package(architecture)
+    print_build_step("[5/5] build the agent's packages, which the server offers to hosts")
+    agent_builder.program(AGENT, architecture)
+    bundle_agent_packages(builder, work / "agent", commit, key)
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    for package in builder.out.glob("*.deb"):
+        if not package.name.startswith(f"{AGENT.package}_"):
+            shutil.move(package, out)
+    print_file_sizes(sorted(out.iterdir()))
+    print(f"To install the packages, run as root: apt install {shlex.quote(str(out))}/*.deb")
 
 
 def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
@@ -83,8 +123,7 @@ def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
     builder = prepare_package_builder(work / "wheel", commit, work, compressed=True)
     msgspec.structs.replace(builder, out=out).program(AGENT, images.get_native_architecture())
     create_package_repository(out, commit, key)
-    for path in sorted(out.glob(f"{AGENT.package}*")):
-        print(path.relative_to(ROOT))
+    print_file_sizes(sorted(out.glob(f"{AGENT.package}*")))
 
 
 def build_debian_packages(out: Path, commit: str, *, with_lego: bool) -> None:
@@ -128,17 +167,16 @@ def build_containers(out: Path, commit: str, work: Path, key: str | None) -> Non
     containers.write_images(builder, layers, commit, out)
     containers.write_deployment_files(builder.source, builder.version, builder.epoch, out)
     (out / "COMMIT").write_text(f"{commit}\n")
-    for path in sorted(out.iterdir()):
-        print(path.relative_to(ROOT))
+    print_file_sizes(sorted(out.iterdir()))
 
 
 def build_release(out: Path, commit: str, architectures: Sequence[str], work: Path, key: str | None) -> None:
     """Build everything twice, compare the builds, then add the repositories, SBOMs and checksums."""
     shutil.rmtree(out, ignore_errors=True)
     base = work / "base.tar" if os.geteuid() == 0 and images.get_native_architecture() in architectures else None
-    print_build_step(f"build a release for {' and '.join(architectures)}: that takes two idle cores about four minutes")
+    print_build_step(f"build a release for {' and '.join(architectures)}; --local is quicker for one server")
     if base:
-        print_build_step("get what the images have of Debian")
+        print_build_step("download Debian's files for the images")
         images.download_debian_base(base)
     builder, layers = build_artifacts(out, commit, architectures, base, work, compressed=True)
     print_build_step("build everything again, to compare")
@@ -160,8 +198,15 @@ def build_release(out: Path, commit: str, architectures: Sequence[str], work: Pa
     (out / "SHA256SUMS").write_text("".join(f"{compute_sha256(path)}  {path.name}\n" for path in files))
     if key:
         repository.sign_file(out / "SHA256SUMS", key)
+    print_file_sizes(files)
+
+
+def print_file_sizes(files: Sequence[Path]) -> None:
+    """Print the size and the path of each built file."""
     for path in files:
-        print(f"{path.stat().st_size / 1e6:8.1f} MB  {path.relative_to(ROOT)}")
+        size_bytes = path.stat().st_size
+        size = f"{size_bytes / 1e6:.1f} MB" if size_bytes >= 1e6 else f"{size_bytes / 1e3:.1f} kB"
+        print(f"{size:>11}  {path.relative_to(ROOT)}")
 
 
 def bundle_agent_packages(builder: PackageBuilder, folder: Path, commit: str, key: str | None) -> None:
