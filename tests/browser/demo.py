@@ -1,9 +1,8 @@
-"""Demo clusters for screenshots: a normal day, and a day with an outage, a failure and a running bulk operation."""
+"""Demos for screenshots: a small installation, and a cluster with an outage, a failure and a bulk operation."""
 
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -15,22 +14,24 @@ import httpx
 import yaml
 
 from acme_manager import __version__
+from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from tests.browser.environment import Stage, open_stage
 from tests.fakes.secrets import DAY, pem, secret
 from tests.integration.site import eventually
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, open_cluster
 from tests.support.faults import Delay, fault_proxy
-from tests.support.node import AS_ADMINISTRATOR
+from tests.support.node import AS_ADMINISTRATOR, Node
 from tests.support.servers.mailbox import SECRET, mailbox
 from tests.support.servers.pebble import pebble
 
 SHOP = {"owner": "web", "issuer": "public", "domain": "www.example.test"}
 _CERTIFICATES = "/api/v1/certificate"
 _FLEET = 3  # additional certificates that a bulk operation replaces during the screenshots
-_HEALTHY_HOSTS = 24
+_SMALL_HOSTS = 2
+_SMALL_DAYS_LEFT = {"www": 71, "shop": 48, "mail": 63, "docs": 39, "git": 84}
 _BEHIND = ("shop", "api", "static")  # certificates that are outdated on a host
 _OLD_ENDS = {"api.example.test": -12, "static.example.test": -1}  # days until these expire
 _EVERYTHING = ["create", "read", "update", "delete"]
@@ -79,23 +80,25 @@ async def open_demo(folder: Path) -> AsyncIterator[Stage]:
 
 
 @asynccontextmanager
-async def open_healthy_demo(folder: Path) -> AsyncIterator[Stage]:
-    """Start a cluster without any problem, whose hosts report that they serve the current certificates."""
-    days_left = random.Random(1).choices(range(31, 90), k=96)
-    rows = [("web", "public", f"app-{number}.example.test", left, 90, "") for number, left in enumerate(days_left)]
-    async with mailbox() as receiver, open_stage(folder, prepare=partial(_prepare, {}, rows)) as stage:
-        async with stage.leader.client(await stage.leader.new_token("web")) as client:
+async def open_small_demo(folder: Path) -> AsyncIterator[Node]:
+    """Start one node with five certificates and no problem, whose hosts report that they serve the certificates."""
+    rows = [(DEFAULT_OWNER, "public", f"{name}.example.test", left, 90, "") for name, left in _SMALL_DAYS_LEFT.items()]
+    async with mailbox() as receiver, open_cluster(folder, count=1, start=False) as cluster:
+        await _prepare({}, rows, cluster)
+        await cluster.start()
+        node = await cluster.wait_for_leader()
+        async with node.client(await node.new_token(DEFAULT_OWNER)) as client:
             certificates = (await client.get(f"{_CERTIFICATES}/metadata")).raise_for_status().json()
-            for number in range(_HEALTHY_HOSTS):
-                host = f"web-{number}"
-                own_certificates = certificates[number::_HEALTHY_HOSTS]
+            for number in range(_SMALL_HOSTS):
+                host = f"web-{number + 1}"
+                own_certificates = certificates[number::_SMALL_HOSTS]
                 installed = [_installed(host, certificate, old=False) for certificate in own_certificates]
                 report = {"host": f"{host}.example.test", "version": __version__, "certificates": installed}
                 (await client.post(f"{_CERTIFICATES}/report", json=report)).raise_for_status()
-        async with stage.leader.anonymous(**AS_ADMINISTRATOR) as admin:
+        async with node.anonymous(**AS_ADMINISTRATOR) as admin:
             webhook = {"type": "webhook", "url": receiver.hook, "signing_secret": SECRET}
             (await admin.put("/api/v1/receivers/on-call", json=webhook)).raise_for_status()
-        yield stage
+        yield node
 
 
 async def _prepare(directories: Mapping[str, str], certificates, cluster: Cluster) -> None:
@@ -108,7 +111,8 @@ async def _prepare(directories: Mapping[str, str], certificates, cluster: Cluste
             "public-http": http,
             **{name: {**public, "ca_dir_url": url} for name, url in directories.items()},
         }
-        config["acme_server"] |= {"issuer": "public", "approval": True}
+        if "acme_server" in config:
+            config["acme_server"] |= {"issuer": "public", "approval": True}
         key = {"hash": config["common"].pop("api_key_hash"), "purpose": "Anna, laptop"}
         config["common"]["api_keys"] = [key]
         config["common"]["rootpath_certificate"] = "certificates"  # the same file on every node

@@ -24,7 +24,7 @@ from playwright.sync_api import Browser, Page, ViewportSize, sync_playwright
 
 from tests.bench.figures import say
 from tests.browser.browser_user import start_chromium
-from tests.browser.demo import SHOP, open_demo, open_healthy_demo
+from tests.browser.demo import SHOP, open_demo, open_small_demo
 from tests.browser.server_thread import server_thread
 from tests.browser.tour import visit_scenes
 from tests.browser.tour.harness import Scene, Visitors, show_variants
@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> None:
         if arguments:
             _capture_tour(browser, Path(name), Path(arguments[0]), *arguments[1:])
         else:
-            _capture_manual_pages(browser, partial(open_healthy_demo, Path(name)), _NORMAL_DAY_PAGES)
+            _capture_manual_pages(browser, partial(open_small_demo, Path(name)), _NORMAL_DAY_PAGES)
             _capture_manual_pages(browser, partial(open_demo, Path(name)), _MANUAL_PAGES)
         browser.close()
 
