@@ -40,7 +40,21 @@ _BENCHES = {
     "http": "a request to a CA, next to httpx's own transport and h11",
     "acme-server": "ACME clients, next to requests to the API",
 }
-_PUBLISHED = ("idle", "issue", "api", "ui", "cold-start", "failover", "sites", "agent", "agents", "connections")
+_PUBLISHED = (
+    "idle",
+    "issue",
+    "api",
+    "ui",
+    "access-review",
+    "cold-start",
+    "failover",
+    "crashes",
+    "planned-stops",
+    "sites",
+    "agent",
+    "agents",
+    "connections",
+)
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")

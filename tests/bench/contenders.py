@@ -12,9 +12,8 @@ import trio
 
 from tests.bench.machine import Cost, measured
 from tests.bench.servers import ZONE, Parts, check_certificates, check_clean, names, run_module, run_program
-from tests.support.node import node
+from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.program import Program
-from tests.support.servers.openbao import openbao
 from tests.support.source_tree import THIS_CHECKOUT, SourceTree
 
 OURS = "acme-manager"
@@ -47,7 +46,7 @@ Contender = Callable[[Path, Parts, int, int], Awaitable[Run]]
 
 
 async def ours(folder: Path, parts: Parts, count: int, in_flight: int, source: SourceTree = THIS_CHECKOUT) -> Run:
-    """Measure the installed server with real storage. All certificates are requested concurrently through the API."""
+    """Measure a server with embedded storage. All certificates are requested concurrently through the API."""
     domains = names("a", count)
     issuer = {
         "ca_dir_url": parts.ca.directory,
@@ -56,17 +55,15 @@ async def ours(folder: Path, parts: Parts, count: int, in_flight: int, source: S
         "overall_request_limit": 1000,  # the maximum, so that nothing is throttled
         "max_orders": in_flight,
     }
-    environ = {
-        "ACME_MANAGER_DNS_AUTHORITATIVE_PORT": str(parts.dns.port),
-    }
-    async with (
-        openbao(folder) as bao,
-        node(
-            folder, bao=bao, issuers={"pebble": issuer}, dns=parts.dns, environ=environ, command=source.server_command
-        ) as server,
-    ):
-        pids = {OURS: server.program.pid, "OpenBao": bao.program.pid, **_pids(parts)}
-        order = {"url": server.url, "token": server.token, "issuer": "pebble", "names": domains, "pids": pids}
+    async with open_embedded_cluster(
+        folder, count=1, issuers={"pebble": issuer}, dns=parts.dns, command=source.server_command
+    ) as cluster:
+        (server,) = cluster.nodes
+        await server.start()
+        token = await server.new_token()
+        (openbao_pid,) = cluster.openbao_servers(server)
+        pids = {OURS: server.program.pid, "OpenBao": openbao_pid, **_pids(parts)}
+        order = {"url": server.url, "token": token, "issuer": "pebble", "names": domains, "pids": pids}
         done = await run_module("tests.bench.api_client", order)
     check_certificates(done["certificates"], domains, OURS)
     await check_clean(parts.dns, domains, OURS)

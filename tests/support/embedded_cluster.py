@@ -55,11 +55,14 @@ class Embedded:
         """Return the processes of a node's OpenBao."""
         return processes_in(self.path(node))
 
+    def openbao_servers(self, node: Node) -> list[int]:
+        """Return the processes of a node's OpenBao, without the programs that start and watch it."""
+        return [pid for pid in self.openbao(node) if Path(f"/proc/{pid}/exe").readlink().name == "bao"]
+
     def set_clock(self, node: Node, ahead: int) -> None:
         """Offset the clock of a node's OpenBao by the given seconds, which may be negative."""
-        for pid in self.openbao(node):
-            if Path(f"/proc/{pid}/exe").readlink().name == "bao":
-                set_clock(pid, ahead)
+        for pid in self.openbao_servers(node):
+            set_clock(pid, ahead)
 
     def power_off(self, node: Node) -> None:
         """Kill a node and all its child processes immediately."""
