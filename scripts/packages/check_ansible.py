@@ -8,6 +8,7 @@ import shlex
 import shutil
 import socket
 import ssl
+import subprocess
 import sys
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
@@ -15,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from secrets import token_bytes
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import yaml
@@ -47,7 +49,14 @@ from scripts.packages.lab.steps import locate_release_file, run_check
 from scripts.packages.system import SUITES, Failed
 from scripts.support.markdown_pages import blocks
 
-_COMMITS = {"earlier": "7dfa86b3", "current": "HEAD"}
+_EARLIER_COMMIT = "7dfa86b3"
+_EARLIER_SCRIPTS_COMMIT = "6d8de955"  # version 0.2.0, whose build scripts fit the earlier commit's source layout
+_EARLIER_BUILD_SCRIPT = """
+import sys
+from pathlib import Path
+from scripts.packages.release import build_debian_packages
+build_debian_packages(Path(sys.argv[1]), sys.argv[2])
+"""
 _NODES = [Machine(f"node{number}", f"10.99.0.1{number}", SUITES[number % 2]) for number in range(1, 4)]
 _WEB_HOSTS = [Machine(f"web{number}", f"10.99.0.2{number}", SUITES[number % 2]) for number in range(1, 6)]
 _MACHINES = [*_NODES, *_WEB_HOSTS]
@@ -77,12 +86,20 @@ pipelining = true
 
 def prepare_releases(folder: Path) -> None:
     """Build the packages of both commits and the base systems, unless they exist. The lab has no network for that."""
-    for name, revision in _COMMITS.items():
+    builds = (("earlier", _EARLIER_COMMIT, _build_earlier_packages), ("current", "HEAD", release.build_debian_packages))
+    for name, revision, build in builds:
         commit = release.run_git("rev-parse", revision)
         index = folder / name / "Release"
         if not index.exists() or commit not in index.read_text():
-            release.build_debian_packages(folder / name, commit, with_lego=name == "current")
+            build(folder / name, commit)
     prepare_base_systems()
+
+
+def _build_earlier_packages(out: Path, commit: str) -> None:
+    with TemporaryDirectory() as checkout:
+        release.run_git("clone", "--shared", "--no-checkout", str(release.ROOT), checkout)
+        release.run_git("-C", checkout, "checkout", "--detach", _EARLIER_SCRIPTS_COMMIT)
+        subprocess.run([sys.executable, "-c", _EARLIER_BUILD_SCRIPT, out, commit], cwd=checkout, check=True)
 
 
 def install_collection() -> None:

@@ -126,7 +126,7 @@ def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
     print_file_sizes(sorted(out.glob(f"{AGENT.package}*")))
 
 
-def build_debian_packages(out: Path, commit: str, *, with_lego: bool) -> None:
+def build_debian_packages(out: Path, commit: str) -> None:
     """Build a repository with a commit's uncompressed Debian packages for this architecture."""
     print_build_step(f"build the Debian packages of {commit[:8]}")
     architecture = images.get_native_architecture()
@@ -140,8 +140,7 @@ def build_debian_packages(out: Path, commit: str, *, with_lego: bool) -> None:
         for program in PROGRAMS:
             builder.program(program, architecture)
         builder.build_openbao_package(architecture)
-        if with_lego:
-            builder.build_lego_package(architecture)
+        builder.build_lego_package(architecture)
         bundle_agent_packages(builder, work / "agent", commit, key=None)
     create_package_repository(out, commit, key=None)
 
