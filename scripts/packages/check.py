@@ -237,7 +237,7 @@ def check_fresh_installation(system: DebianContainer, program: str, unit: str) -
     system.run('test -z "$(systemctl --failed --no-legend)"')
     system.expect("stat --format='%U:%G %a' /etc/acme-manager", "root:acme-manager 2750")
     system.expect(f"cat /etc/default/{unit}", "FLAGS=")
-    system.run("acme-manager-server -dns.list | grep 'install the package'", fails=True)
+    system.run("acme-manager-server -dns.list | grep 'requires '", fails=True)
     system.run(f"systemd-analyze verify {unit}.service acme-manager-backup.timer")
 
 

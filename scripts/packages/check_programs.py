@@ -77,7 +77,7 @@ def start_programs(system: DebianContainer) -> None:
 def check_shipped_plugins(system: DebianContainer, pages: str) -> None:
     """Start every plugin, issue a wildcard certificate through a plugin, and deploy with `ssh`.
 
-    Raises PackageCheckError on failure.
+    Raises Failed on failure.
     """
     start_programs(system)
     system.run("for command in init invite join api-key storage; do acme-manager-server $command -help; done")

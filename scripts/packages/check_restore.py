@@ -132,7 +132,7 @@ def _run_ip_command(process: int, words: str) -> None:
 
 
 def check_disaster_recovery(folder: Path, dist: Path, suite: str = "bookworm") -> None:
-    """Build a host image with the packages, and run the recovery scenarios. Raises PackageCheckError."""
+    """Build a host image with the packages, and run the recovery scenarios. Raises Failed."""
     base = _ensure_parent_directory(folder / "base")
     words = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={_INCLUDED}", "--format=directory", suite]
     subprocess.run([*words, base], check=True)

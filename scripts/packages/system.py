@@ -50,7 +50,7 @@ class DebianContainer:
     def run(self, script: str, *, fails: bool = False) -> str:
         """Run a shell script in the container and return its output.
 
-        Raises PackageCheckError if the script fails, or if it succeeds although `fails` is set.
+        Raises Failed if the script fails, or if it succeeds although `fails` is set.
         """
         environ = {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
@@ -83,7 +83,7 @@ class DebianContainer:
         return self.run(script).replace("\r\n", "\n")
 
     def expect(self, script: str, *wanted: str, fails: bool = False) -> None:
-        """Run a script, and raise PackageCheckError unless its output contains every expected text."""
+        """Run a script, and raise Failed unless its output contains every expected text."""
         output = self.run(script, fails=fails)
         if missing := [text for text in wanted if text not in output]:
             raise Failed(f"{missing} is not in the output of: {script.strip()}\n{output}")
