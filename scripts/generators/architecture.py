@@ -9,13 +9,11 @@ import ast
 import re
 import sys
 import tomllib
-from collections.abc import Iterator
 
 from scripts.support.markdown_pages import ROOT, Rows, with_tables
 
 PAGE = "docs/internals/architecture.md"
 _PACKAGE = ROOT / "acme_manager"
-_PACKAGES_WITH_LISTED_SUBPACKAGES = {"server/services"}
 
 
 def build_package_table(_current_rows: Rows) -> Rows:
@@ -33,7 +31,7 @@ def build_package_table(_current_rows: Rows) -> Rows:
     protection = next(contract for contract in contracts if contract["type"] == "protected")
     rows = [["Layer", "Package", "Purpose", "Public modules"]]
     for number, layer in enumerate(layers, 1):
-        for path in _list_layer_paths(layer):
+        for path in layer:
             module = f"acme_manager.{path.replace('/', '.')}"
             public_modules = []
             if module in protection["protected_modules"]:
@@ -41,14 +39,6 @@ def build_package_table(_current_rows: Rows) -> Rows:
                 public_modules = [f"`{name}`" for name in imported if name]
             rows.append([str(number), f"`{path}`", _read_summary(path), ", ".join(public_modules)])
     return rows
-
-
-def _list_layer_paths(layer: list[str]) -> Iterator[str]:
-    """Yield the modules and packages of a layer, and the subpackages that the table lists."""
-    for name in layer:
-        yield name
-        if name in _PACKAGES_WITH_LISTED_SUBPACKAGES:
-            yield from sorted(f"{name}/{file.parent.name}" for file in (_PACKAGE / name).glob("*/__init__.py"))
 
 
 def _read_summary(path: str) -> str:

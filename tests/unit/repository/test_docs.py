@@ -16,7 +16,8 @@ from tests.support.manual import steps
 
 ROOT = Path(__file__).parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
-REPOSITORY_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("tests/**/README.md"), *ROOT.glob("config/README.md")])
+CODE_READMES = [*ROOT.glob("acme_manager/**/README.md"), *ROOT.glob("tests/**/README.md")]
+REPOSITORY_PAGES = sorted([*ROOT.glob("*.md"), *CODE_READMES, *ROOT.glob("config/README.md")])
 
 
 def anchors(page: Path) -> set[str]:
@@ -36,7 +37,7 @@ def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path
 
 def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
     files = [str(file) for folder in ("acme_manager", "scripts", "tests") for file in (ROOT / folder).rglob("*.py")]
-    pages = [ROOT / "CONTRIBUTING.md", *ROOT.glob("tests/**/README.md"), *ROOT.glob("docs/internals/*.md")]
+    pages = [ROOT / "CONTRIBUTING.md", *CODE_READMES, *ROOT.glob("docs/internals/*.md")]
     named = {name for page in pages for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     missing = {name for name in named if not any(file.endswith(f"/{name}") for file in files)}
     # Another project's program, and the file that a recipe adds.
