@@ -185,7 +185,8 @@ def translate_vault_error(
     if error.status in {401, 403}:
         return StorageDenied(
             f"Vault denies {permission}. Add all rules of {locate_shipped_config_file('vault-policy.hcl')} to the "
-            "AppRole's policy"
+            "AppRole's policy, and check that their paths match secret_engine, certificate_prefix and token_prefix in "
+            "storage.vault (the file grants 'tokens', but token_prefix defaults to 'token')"
             if error.backend_name == "Vault"
             else f"Embedded storage denies {permission}"
         )

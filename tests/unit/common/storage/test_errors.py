@@ -118,3 +118,9 @@ def test_oversized_record_error_is_permanent_and_names_the_limit(status: int, me
     assert not is_transient_error(refusal)
     assert setting in str(build_record_too_large_error(refusal, PERMISSION))
     assert "unavailable" not in str(build_record_too_large_error(refusal, PERMISSION))
+
+
+def test_denied_request_names_the_prefix_that_the_shipped_policy_expects() -> None:
+    response = VaultResponseError(403, ["permission denied"], {})
+    error = translate_vault_error(response, RequiredPermission("list", "secret/metadata/token"))
+    assert "the file grants 'tokens', but token_prefix defaults to 'token'" in str(error)
