@@ -1,5 +1,5 @@
 # ACME Manager: an example configuration with every key. Commented-out keys show their default, unless it says "none".
-# For short, complete configurations, see docs/reference/examples.md.
+# For a short, complete configuration, see docs/installation/embedded-storage.md.
 # Check a file with: acme-manager-server -config-check -config-path=FILE
 # The server applies changes to its file within 30 s, or immediately with: systemctl reload acme-manager
 # The number 0 or an empty string selects the default.

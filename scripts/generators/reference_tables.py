@@ -287,23 +287,11 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
 """By page, and by the heading above the table."""
 
 
-SHIPPED_FILES: Mapping[str, Mapping[str, str]] = {
-    "docs/reference/examples.md": {"Vault policy": "config/vault-policy.hcl"},
-}
-"""The files that the manual shows in full, by page and by the heading above the code block."""
-PAGES = (*TABLES, *SHIPPED_FILES)
-
-
 def render_updated_page(page: str) -> str:
-    """Return the text of a page with current tables and current copies of shipped files."""
-    text = with_tables((ROOT / page).read_text(encoding="utf-8"), TABLES.get(page, {}))
-    for heading, path in SHIPPED_FILES.get(page, {}).items():
-        block = re.search(rf"(?ms)^#+ {heading}\n\n```\w+\n(.*?)^```$", text)
-        assert block is not None, f"there is no code block below '{heading}'"
-        text = text[: block.start(1)] + (ROOT / path).read_text(encoding="utf-8") + text[block.end(1) :]
-    return text
+    """Return the text of a page with current tables."""
+    return with_tables((ROOT / page).read_text(encoding="utf-8"), TABLES[page])
 
 
 if __name__ == "__main__":
-    for name in PAGES:
+    for name in TABLES:
         (ROOT / name).write_text(render_updated_page(name), encoding="utf-8")

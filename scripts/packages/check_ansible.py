@@ -302,7 +302,7 @@ def enroll_and_adopt() -> None:
     ca.add_address_record("www.example.com", _WEB_HOSTS[0].address)
     _WEB_HOSTS[0].run("rm -f /etc/nginx/sites-enabled/default; systemctl reload nginx")  # forwards all challenges now
     _run_cli(f"certificate request www.example.com --owner web --name www --issuer {ISSUER}")
-    (example,) = blocks("docs/deployment/cloud-init.md")
+    (example,) = (block for block in blocks("docs/deployment/agent.md") if "#cloud-config" in block.text)
     user_data = yaml.safe_load(_run_as_administrator(f"{example.text}cat user-data"))
     for file in user_data["write_files"]:
         host.run(f"printf %s {shlex.quote(file['content'])} >{file['path']}")

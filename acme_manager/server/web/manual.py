@@ -66,7 +66,7 @@ FORMER_PAGES: Mapping[str, str] = {
     "troubles": "operations/alert-runbooks",
     "configuration": "reference/server-configuration",
     "agent-configuration": "reference/agent-configuration",
-    "agent-runs": "reference/agent-behavior",
+    "agent-runs": "deployment/agent",
     "command-line": "reference/command-line",
     "api": "reference/api",
     "api-rules": "reference/api-errors",

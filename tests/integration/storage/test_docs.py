@@ -25,8 +25,8 @@ async def test_the_set_up_that_is_documented_works(
 ) -> None:
     for made_already in ("sys/mounts/secret", "sys/auth/approle"):
         await bao.api("DELETE", made_already)
-    pages = [*blocks("docs/installation/vault.md"), *blocks("docs/reference/vault.md")]
-    commands = [block.text for block in pages if block.run == "tested"]
+    examples = blocks("docs/installation/vault.md")
+    commands = [block.text for block in examples if (block.language, block.run) == ("sh", "tested")]
     assert len(commands) == 2
     script = "\n".join(['set -eu; vault() { "$PRODUCT" "$@"; }', *commands]).replace(
         "/usr/share/acme-manager-server", "config"

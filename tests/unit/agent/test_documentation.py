@@ -1,4 +1,4 @@
-"""The example configuration covers every agent key, and docs/reference/agent-behavior.md covers every step."""
+"""The example configuration covers every agent key, and docs/reference/agent-configuration.md covers every step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from acme_manager.common.config.schema import list_section_keys
 from scripts.generators.reference_tables import SECTIONS
 
 ROOT = Path(__file__).parents[3]
-DOCUMENT = (ROOT / "docs/reference/agent-behavior.md").read_text(encoding="utf-8")
+DOCUMENT = (ROOT / "docs/reference/agent-configuration.md").read_text(encoding="utf-8")
 EXAMPLE = (ROOT / "config/examples/example-client.yml").read_text(encoding="utf-8")
 
 

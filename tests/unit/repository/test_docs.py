@@ -64,7 +64,7 @@ def test_every_python_file_referenced_in_code_exists() -> None:
     assert {name for name in named if not re.search(rf"/{name}$", existing, re.MULTILINE)} == set()
 
 
-@pytest.mark.parametrize("page", reference_tables.PAGES)
+@pytest.mark.parametrize("page", reference_tables.TABLES)
 def test_generated_tables_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
     assert text == render_updated_page(page), "run scripts/generate"

@@ -190,7 +190,7 @@ class CertificateMoves:
             raise InvalidRequest(
                 f"the host {host} uses this certificate, so it can't be transferred. Move the host to '{new_owner}' "
                 "with its certificates: see 'Change the owner of a host' in the manual "
-                "(/ui/manual/reference/agent-installation.html)"
+                "(/ui/manual/deployment/agent.html)"
             )
 
     def is_transfer_blocked(self, certificate: Certificate) -> bool:

@@ -83,13 +83,18 @@ def test_uncommented_example_config_loads(tmp_path: Path) -> None:
             assert documented[field.name] == expected, field.name
 
 
-@pytest.mark.parametrize("heading", ["Single node with embedded storage", "Three nodes with Vault"])
-def test_complete_example_passes_the_strict_check(tmp_path: Path, heading: str) -> None:
-    examples = blocks("docs/reference/examples.md")
-    (text,) = (block.text for block in examples if (block.heading, block.run) == (heading, "tested"))
+def read_tested_config(page: str) -> dict[str, object]:
+    examples = blocks(f"docs/installation/{page}")
+    (text,) = (block.text for block in examples if (block.language, block.run) == ("yaml", "tested"))
+    return dict(yaml.safe_load(text))
+
+
+@pytest.mark.parametrize("page", ["embedded-storage.md", "vault.md"])
+def test_complete_example_passes_the_strict_check(tmp_path: Path, page: str) -> None:
+    text = yaml.safe_dump(read_tested_config("embedded-storage.md") | read_tested_config(page))
     secret = tmp_path / "storage.secret"
     secret.write_bytes(bytes(range(32)))
     path = tmp_path / "config.yml"
     path.write_text(text.replace("/etc/acme-manager", str(tmp_path)))
-    config = load_config(path, {"CLOUDFLARE_DNS_API_TOKEN": "token-from-cloudflare"}, strict=True)
+    config = load_config(path, {}, strict=True)
     assert "letsencrypt" in config.issuers

@@ -12,7 +12,7 @@ from acme_manager.domain.health.condition import ConditionCode, ConditionInputs
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.server.services.catalogue import catalogue
 
-REFERENCE_PAGE = Path(__file__).parents[4] / "docs/reference/verification-rules.md"
+REFERENCE_PAGE = Path(__file__).parents[4] / "docs/reference/health-reasons.md"
 CONDITIONS_WITHOUT_REASON = {
     ConditionCode.REQUEST_FAILED,
     ConditionCode.REMOVED,

@@ -48,7 +48,7 @@ argument_specs:
         type: dict
         default: {}
       agent_pull_only:
-        description: Treat every entry as if it had C(install). Only agents up to 0.2.0 need this setting to share a certificate.
+        description: Treat every entry as if it had C(install).
         type: bool
         default: false
       agent_require_served:
