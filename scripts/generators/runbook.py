@@ -105,8 +105,6 @@ def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str
     yield f"### {entry.heading or entry.title}"
     yield _wrap_paragraph(entry.alert_advice)
     facts = []
-    if entry.user_advice:
-        facts.append(f"If you are not an administrator: {entry.user_advice}")
     commands = dict.fromkeys(re.findall("'(acme-manager [^']+)'", adapt_advice_to_terminal(entry.alert_advice)))
     if commands:
         facts.append("In a terminal: " + ", ".join(f"`{command}`" for command in commands))

@@ -45,6 +45,11 @@ def test_every_suggested_command_exists() -> None:
             assert f"# acme-manager {name}\n" in reference
 
 
+def test_advice_for_an_unchecked_endpoint_does_not_remove_a_node() -> None:
+    advice = adapt_advice_to_terminal(get_runbook_entry("endpoint_not_checked").advice)
+    assert re.findall("'acme-manager ([^']+)'", advice) == ["cluster show"]
+
+
 def test_no_runbook_entry_sends_a_terminal_user_to_a_page() -> None:
     assert "certificate csr" in adapt_advice_to_terminal(get_runbook_entry("manual renewal").advice)
     for key, entry in load_runbook_entries().items():
