@@ -40,7 +40,6 @@ _TOPICS = {
 _CUSTOM_AGENT_LABELS = {
     f"{METRIC_PREFIX}_certificate_expiry": ("domain", "encryption", "expires", "issuer", "name", "owner", "serial"),
     f"{METRIC_PREFIX}_local_certificate_metadata_mismatch": ("domain", "issuer", "name"),
-    f"{METRIC_PREFIX}_log_warnings_total": ("caller", "level"),
 }
 """The labels of the agent's metrics that come from custom collectors, which declare no labels."""
 
@@ -56,16 +55,16 @@ class MetricFamily(NamedTuple):
 def render_metrics_page(server_scrape: str) -> str:
     """Return the text of the page, given the response of a node's `/metrics`."""
     introduction = (ROOT / "scripts/generators/introductions/metrics.md").read_text(encoding="utf-8").rstrip()
-    return "\n\n".join([introduction, *_render_server_section(server_scrape), *_render_agent_section()]) + "\n"
+    families = _parse_metric_families(server_scrape)
+    return "\n\n".join([introduction, *_render_server_section(families), *_render_agent_section(families)]) + "\n"
 
 
-def _render_server_section(scrape: str) -> Iterator[str]:
+def _render_server_section(families: Sequence[MetricFamily]) -> Iterator[str]:
     labels = {}
     for line in (ROOT / "tests/data/metrics.txt").read_text(encoding="utf-8").splitlines():
         program, name, _type, *names = line.split()
         if program == "acme-manager-server":
             labels[name] = names
-    families = _parse_metric_families(scrape)
     yield "## Server metrics"
     for topic in _TOPICS:
         yield f"### {topic}"
@@ -77,15 +76,17 @@ def _get_metric_topic(family: MetricFamily) -> str:
     return next((topic for topic, beginnings in _TOPICS.items() if name.startswith(beginnings)), _OTHER_TOPIC)
 
 
-def _render_agent_section() -> Iterator[str]:
+def _render_agent_section(server_families: Sequence[MetricFamily]) -> Iterator[str]:
     registry = create_metrics_registry("client")
     AgentMetrics(registry, SystemClock().now)
     collectors = registry._names_to_collectors  # noqa: SLF001 the library has no public access to declared labels
     labels = {name: getattr(collector, "_labelnames", ()) for name, collector in collectors.items()}
+    families = _parse_metric_families(generate_latest(registry).decode())
+    own_families = [family for family in families if family not in server_families]
+    shared_names = [f"`{family.name}`" for family in families if family in server_families]
     yield "## Agent metrics"
-    yield _render_metric_table(
-        _parse_metric_families(generate_latest(registry).decode()), labels | _CUSTOM_AGENT_LABELS
-    )
+    yield _render_metric_table(own_families, labels | _CUSTOM_AGENT_LABELS)
+    yield "The agent also exports these [server metrics](#server-metrics):\n" + ",\n".join(shared_names) + "."
 
 
 def _parse_metric_families(scrape: str) -> list[MetricFamily]:

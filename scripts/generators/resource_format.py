@@ -12,7 +12,7 @@ from scripts.support.markdown_pages import ROOT
 _TYPE_NAMES = {
     ValueType.TEXT: "Text",
     ValueType.NUMBER: "Number",
-    ValueType.BOOLEAN: "`true` or `false`",
+    ValueType.BOOLEAN: "Boolean",
     ValueType.LIST: "List",
     ValueType.MAPPING: "Mapping",
 }

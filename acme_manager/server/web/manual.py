@@ -68,7 +68,7 @@ FORMER_PAGES: Mapping[str, str] = {
     "agent-configuration": "reference/agent-configuration",
     "agent-runs": "deployment/agent",
     "command-line": "reference/command-line",
-    "api": "reference/api",
+    "api": "operations/api",
     "api-rules": "reference/api-errors",
     "audit-events": "reference/audit-events",
     "dns-providers": "reference/dns-providers",

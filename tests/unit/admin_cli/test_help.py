@@ -12,7 +12,7 @@ import click
 import pytest
 
 from acme_manager import admin_cli
-from acme_manager.admin_cli.command import GlobalOption
+from acme_manager.admin_cli.command import GlobalOption, get_summary
 from acme_manager.admin_cli.commands.local.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.generators.admin_cli_reference import describe_command, walk_commands
@@ -49,8 +49,12 @@ def test_every_help_has_an_example_of_its_command_and_all_examples_parse():
     for command in COMMANDS:
         titles = [parse_without_running(arguments) for arguments in list_invocations(command.examples)]
         assert any(title.startswith(command.title) for title in titles), command.title
-        assert command.summary.endswith("."), command.title
         assert all(command.options.values()), command.title
+
+
+def test_every_summary_is_a_sentence():
+    for context in walk_commands():
+        assert get_summary(context.command).endswith("."), context.command_path
 
 
 def test_no_command_ignores_a_repeated_option():

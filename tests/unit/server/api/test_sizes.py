@@ -10,6 +10,7 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.common.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
@@ -31,6 +32,7 @@ from acme_manager.domain.limits.sizes import (
     MAX_SELECTED_SERIALS,
     MAX_TOKEN_PATTERNS_PER_OWNER,
     MAX_TOKENS_PER_OWNER,
+    get_field_size_limits,
 )
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -149,6 +151,17 @@ async def test_search_is_limited_to_different_words() -> None:
             assert f"words; at most {MAX_SEARCH_WORDS} are allowed" in (await refused.get_json())["detail"]
 
 
+async def test_global_search_counts_only_the_words_that_it_uses() -> None:
+    words = "+".join(f"w{number}" for number in range(MAX_SEARCH_WORDS + 1))
+    async with open_api() as api:
+        refused = await api.client.get(f"/api/v1/search?q={words}", headers=ADMIN)
+        truncated = await api.client.get(f"/api/v1/search?q={'x' * 300}+{words}", headers=ADMIN)
+        result = await truncated.get_json()
+    assert refused.status_code == 400
+    assert not result["complete"]
+    assert "only the first 300 characters" in " ".join(result["gaps"])
+
+
 async def test_limits_are_documented_in_openapi_and_manual() -> None:
     async with open_api() as api:
         schemas = (await (await api.client.get("/swagger/doc.json")).get_json())["components"]["schemas"]
@@ -163,16 +176,19 @@ async def test_limits_are_documented_in_openapi_and_manual() -> None:
     assert token["domains"]["maxItems"] == MAX_LIST_ELEMENTS
     assert f"{MAX_LIST_BYTES} bytes" in token["domains"]["description"]
     assert schemas["OperationParams"]["properties"]["serials"]["maxItems"] == MAX_SELECTED_SERIALS
-    manual = (Path(__file__).parents[4] / "docs" / "reference" / "api-errors.md").read_text()
+    manual = (Path(__file__).parents[4] / "docs" / "overview" / "limitations.md").read_text()
     rows = dict(
         re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("## Size limits")[2].partition("\n## ")[0], re.MULTILINE)
     )
     assert rows["`san`"] == f"{MAX_NAMES_PER_CERTIFICATE:,} names, {MAX_NAMES_BYTES // KIB} KiB"
     assert rows["`csr`"] == f"{MAX_CSR_BYTES // KIB} KiB"
     assert rows["`labels` of a certificate"] == f"{MAX_LABELS_PER_CERTIFICATE} labels, {MAX_LABELS_BYTES // KIB} KiB"
-    assert rows["Search (`q`)"] == f"{MAX_SEARCH_WORDS} different words, 1 KiB"
+    assert rows["Search in a list (`q`)"] == f"{MAX_SEARCH_WORDS} different words, 1 KiB"
     assert f"hosts | {MAX_TOKENS_PER_OWNER:,} |" in manual
     assert f"together | {MAX_TOKEN_PATTERNS_PER_OWNER:,} |" in manual
     assert f"{MAX_CERTIFICATE_KEY_BYTES} bytes" in rows.values()
     assert f"{MAX_LIST_ELEMENTS:,} elements, {MAX_LIST_BYTES // KIB} KiB" in rows.values()
     assert rows["Whole request body"] == f"{MAX_BODY_BYTES // KIB // KIB} MiB (status 413)"
+    for field in ("zones", "owners"):
+        limit = get_field_size_limits(DnsCredentialsParams)[field]
+        assert rows[f"`{field}` of stored DNS credentials"] == f"{limit.elements} elements, {limit.size // KIB} KiB"
