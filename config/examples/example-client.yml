@@ -45,7 +45,7 @@ common:
   # delay_before_delete: 7d            # how long to keep a certificate that was removed from this file
 
   # Names of private CA issuers whose root certificates and CRLs the agent installs, so that services on this host can
-  # verify TLS client certificates (docs/certificates/client-certificates.md).
+  # verify TLS client certificates (docs/certificates/private-ca.md).
   # trust: [private-client]
 
   # Requests to the server: timeout and retries. Times are in seconds.

@@ -54,7 +54,7 @@ common:
   # repeated downloads, and false records no downloads from the API.
   # audit_key_reads: true
 
-  # If true, neither use nor accept issuers and DNS credentials in storage (docs/reference/stored-issuers.md).
+  # If true, neither use nor accept issuers and DNS credentials in storage (docs/certificates/certificate-authorities.md).
   # issuers_from_file_only: false
   # Run as a read-only copy, to test a restore. Set this before you run `restore`.
   # test_copy: false

@@ -253,7 +253,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.embedded.kubernetes`": KubernetesConfig,
     },
     "docs/reference/notification-receivers.md": {"Receiver settings": NotificationReceiver},
-    "docs/reference/http-challenge-stores.md": {"S3 bucket": S3Config},
+    "docs/certificates/http-01.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,
         "`certificate[]`": ConfiguredCertificate,

@@ -197,7 +197,7 @@ class CommonSection:
     certificate_plain_files: bool = False  # install plain files instead of links
     certificate_keyfile_no_generate: bool = False  # the key must already exist
     certificate_timeout: readers.Timeout = 270.0  # seconds for a request that waits for the CA
-    # Issuers whose own CA services here shall know (docs/certificates/client-certificates.md).
+    # Issuers whose own CA services here shall know (docs/certificates/private-ca.md).
     trust: Annotated[tuple[str, ...], _parse_issuer_names] = ()
     look: bool = True  # the earlier name of the next two settings, and their default
     verify: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # check what the services of this host serve

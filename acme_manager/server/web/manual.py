@@ -38,7 +38,7 @@ FORMER_PAGES: Mapping[str, str] = {
     "cas": "certificates/certificate-authorities",
     "http-01": "certificates/http-01",
     "dns": "certificates/dns-01",
-    "client-certificates": "certificates/client-certificates",
+    "client-certificates": "certificates/private-ca",
     "revocation": "certificates/revocation",
     "leaked-keys": "certificates/key-compromise",
     "many-certificates": "certificates/bulk-operations",
@@ -74,7 +74,7 @@ FORMER_PAGES: Mapping[str, str] = {
     "dns-providers": "reference/dns-providers",
     "plugin-protocol": "reference/plugin-protocol",
     "file-formats": "reference/file-formats",
-    "private-ca-issuance": "reference/private-ca-validation",
+    "private-ca-issuance": "certificates/private-ca",
 }
 """The pages for addresses like `/ui/manual?page=tls`, which are in installed alert rules and in sent notifications."""
 

@@ -54,20 +54,14 @@ from tests.unit.domain.private_ca.external_root import new_root, sign
 from tests.unit.server.services.harness import MovableClock, open_harness
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
-PAGE = [
-    *blocks("docs/certificates/private-ca.md"),
-    *blocks("docs/reference/private-ca-options.md"),
-    *blocks("docs/certificates/client-certificates.md"),
-]
+PAGE = list(blocks("docs/certificates/private-ca.md"))
 [COMMAND] = (block.text.split() for block in PAGE if "init" in block.text)
 [ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
 [FIRST_CERTIFICATE] = (block for block in PAGE if block.heading == "Issue a certificate")
 [TRUST] = (block.text for block in PAGE if "update-ca" in block.text)
 [CALLER] = (yaml.safe_load(block.text) for block in PAGE if "\ncertificate:" in block.text)
 [NGINX] = (block.text for block in PAGE if block.language == "nginx")
-[HAPROXY, *APACHE] = re.findall(
-    "`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/client-certificates.md"].read_text()
-)
+[HAPROXY, *APACHE] = re.findall("`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/private-ca.md"].read_text())
 FOLDER = "/var/lib/acme-manager-client/certificates"
 [CLIENT] = CALLER["certificate"]
 NAME = CLIENT["domain"]  # DNS does not know it

@@ -20,9 +20,10 @@ from tests.support.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls
 from tests.support.node import AS_ADMINISTRATOR
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
-PAGE = [*blocks("docs/certificates/revocation.md"), *blocks("docs/reference/revocation-behavior.md")]
-[ADD_TO_CRL] = (block.text for block in blocks("docs/reference/private-ca-options.md") if block.language == "hcl")
-REVOKE_BY_PEM, FIND_IN_CRL, ROTATE_ROOT, SEND_CRLS = (block.text for block in PAGE if block.language == "bash")
+PAGE = list(blocks("docs/certificates/revocation.md"))
+[ADD_TO_CRL] = (block.text for block in PAGE if block.language == "hcl")
+REVOKE_BY_PEM, FIND_IN_CRL, SEND_CRLS = (block.text for block in PAGE if "acme-manager issuer" in block.text)
+[ROTATE_ROOT] = (block.text for block in blocks("docs/certificates/private-ca.md") if "add-root" in block.text)
 
 
 async def serves_trust_bundle(site: MutualTls) -> bool:

@@ -1,4 +1,4 @@
-"""Follows docs/reference/private-ca-options.md with a role of an external PKI engine as an issuer."""
+"""Follows docs/certificates/private-ca.md with a role of an external PKI engine as an issuer."""
 
 from __future__ import annotations
 

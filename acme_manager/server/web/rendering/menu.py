@@ -22,7 +22,7 @@ HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",
     "health": "manual/operations/health.html",
     "certificates": "manual/operations/web-ui.html#certificates",
-    "certificates-deleted": "manual/certificates/deleted-certificates.html",
+    "certificates-deleted": "manual/certificates/request.html#restore-a-deleted-certificate",
     "certificate-request": "manual/certificates/request.html",
     "findings": "manual/certificates/discovery.html",
     "endpoints": "manual/certificates/endpoints.html",
