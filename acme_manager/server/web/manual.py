@@ -75,8 +75,37 @@ FORMER_PAGES: Mapping[str, str] = {
     "plugin-protocol": "reference/plugin-protocol",
     "file-formats": "reference/file-formats",
     "private-ca-issuance": "certificates/private-ca",
+    "certificates/client-certificates": "certificates/private-ca",
+    "certificates/deleted-certificates": "certificates/request",
+    "deployment/cloud-init": "deployment/agent",
+    "internals/agent-streams": "internals/agent",
+    "internals/scaling": "internals/architecture",
+    "internals/ui-design": "internals/common-changes",
+    "operations/incidents": "operations/notifications",
+    "operations/search": "operations/web-ui",
+    "reference/agent-behavior": "deployment/agent",
+    "reference/agent-installation": "deployment/agent",
+    "reference/api": "operations/api",
+    "reference/api-administration": "reference/api-routes",
+    "reference/approval-rules": "access/approvals",
+    "reference/ca-accounts": "certificates/certificate-authorities",
+    "reference/cluster-networking": "installation/high-availability",
+    "reference/examples": "installation/embedded-storage",
+    "reference/http-challenge-stores": "certificates/http-01",
+    "reference/impact-analysis": "operations/dry-runs",
+    "reference/outage-behavior": "operations/disaster-recovery",
+    "reference/private-ca-options": "certificates/private-ca",
+    "reference/private-ca-validation": "certificates/private-ca",
+    "reference/retention-rules": "operations/data-retention",
+    "reference/revocation-behavior": "certificates/revocation",
+    "reference/stored-issuers": "certificates/certificate-authorities",
+    "reference/vault": "installation/vault",
+    "reference/verification-rules": "deployment/verification",
 }
-"""The pages for addresses like `/ui/manual?page=tls`, which are in installed alert rules and in sent notifications."""
+"""The successors of former pages, whose addresses are in installed alert rules, agents and sent notifications.
+
+Such an address has the form `/ui/manual?page=tls` or `/ui/manual/reference/vault.html`.
+"""
 
 _CONTENT_TYPES = {
     ".css": "text/css; charset=utf-8",
@@ -134,6 +163,9 @@ async def redirect_to_manual_index() -> Response:
 @routes.get("/<path:name>")
 async def serve_manual_file(name: str) -> Response:
     """Return a file of the website. All of its links are relative, so it works below any path prefix."""
+    successor = FORMER_PAGES.get(name.removesuffix(".html"))
+    if successor:
+        return redirect_to("../" * name.count("/") + f"{successor}.html")
     site = find_manual_site_folder()
     manual_file = await trio.to_thread.run_sync(_find_manual_file, site, name) if site else None
     if manual_file is None:  # as text, because the links on the UI's error page only work directly below /ui/

@@ -30,6 +30,7 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     links = {link for path in sources for link in LINK.findall(path.read_text())}
     links |= {(f"{page}.html", "") for page in FORMER_PAGES.values()}
     assert len(links) > 50
+    assert [page for page in FORMER_PAGES if (site / f"{page}.html").exists()] == []
     assert {page for page, _ in links if not (site / page).is_file()} == set()
     anchors = {(page, anchor) for page, anchor in links if anchor}
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
@@ -71,6 +72,7 @@ async def test_former_addresses_redirect_relatively():
             ("", "manual/index.html"),
             ("/", "index.html"),
             ("?page=troubles", "manual/operations/alert-runbooks.html"),
+            ("/reference/vault.html", "../installation/vault.html"),
             ("?page=//example.com", "manual/index.html"),
         ):
             response = await api.client.get(f"/ui/manual{query}")
