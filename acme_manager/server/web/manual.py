@@ -104,7 +104,7 @@ FORMER_PAGES: Mapping[str, str] = {
 }
 """The successors of former pages, whose addresses are in installed alert rules, agents and sent notifications.
 
-Such an address has the form `/ui/manual?page=tls` or `/ui/manual/reference/vault.html`.
+Such an address has the form `/ui/manual?page=tls`, or is the former path of the page.
 """
 
 _CONTENT_TYPES = {
