@@ -87,7 +87,13 @@ elif step == "wildcard":
     send("certificate-request", **names | {"issuer": "dns", "domain": "*.example.com"})
     wait("certificates", "*.example.com")
 elif step == "renew":
-    send("certificate-renew", form="certificate?" + urllib.parse.urlencode(names), **names)
+    details = "certificate?" + urllib.parse.urlencode(names)
+    # The server can't tell that the first CA stands for a staging CA, so the change of the CA needs a confirmation.
+    confirmation = send("certificate-renew", form=details, **names)
+    if "uses another directory URL" not in confirmation:
+        sys.exit(f"the renewal does not warn about the other CA:\n{confirmation}")
+    digest = re.search("name=.confirmed_impact. value=.([0-9a-f]+)", confirmation)[1]
+    send("certificate-renew", form=details, confirmed_impact=digest, **names)
 else:
     wait("host-add?certificate=" + certificate, "installed \u00b7 serving")
 """
