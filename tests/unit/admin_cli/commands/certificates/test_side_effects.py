@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
+import pytest
+
 from acme_manager.admin_cli import impact
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, read_private_key
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
+from acme_manager.server.services.revocation.revocation import RevocationService
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -60,6 +66,26 @@ async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_
         assert not cli.scene.harness.ca.revoked
         await cli.run(f"{command} --yes")
         assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [deleted.cert]
+
+
+async def test_upgrade_step_revokes_the_deleted_certificate_that_a_rename_has_left_behind():
+    async with open_cli() as cli:
+        certificates = cli.scene.services.certificates.actions
+        await cli.run(REQUEST.removesuffix(" --reuse-key"))
+        versions = [await certificates.get(MX)]
+        await cli.run("certificate renew shop/mx")
+        versions.append(await certificates.get(MX))
+        await cli.run("certificate delete shop/mx --yes")
+        await cli.run(REQUEST)
+        with mock.patch.object(RevocationService, "copy_predecessors"):  # as in 0.2.0
+            await cli.run("certificate rename shop/mx mail --yes")
+        [deleted] = await cli.json("certificate list-deleted")
+        await cli.run(f"certificate revoke shop/mx --deletion-id {deleted['deletion_id']} --reason keyCompromise --yes")
+        assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [version.cert for version in versions]
+        for version in versions:
+            csr = csr_for("example.com", key=read_private_key(version.private_key))
+            with pytest.raises(InvalidRequest, match="the key is compromised"):
+                await certificates.request(ALICE, certificate_params(name="twin", csr=csr))
 
 
 async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
