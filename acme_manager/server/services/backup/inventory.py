@@ -23,6 +23,7 @@ from acme_manager.domain.certificates.certificate import (
     FieldChangeEffect,
     certificate_from_json,
 )
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.server.services.collections.declaration import Declaration
 from acme_manager.server.services.collections.stored import StoredCollection
@@ -52,6 +53,7 @@ class InventoryEntry(msgspec.Struct, frozen=True):
     digest: bytes = b""
     parent: tuple[str, str] | None = None
     hold_keys: tuple[str, ...] = ()  # of a certificate version that its record shows as valid
+    serials: tuple[str, ...] = ()  # of a certificate's current and earlier versions
 
 
 Inventory = Mapping[tuple[str, str], InventoryEntry]
@@ -146,7 +148,8 @@ def describe_certificate(key: str, certificate: Certificate) -> Inventory:
             with suppress(InvalidRequest):  # a record with an invalid name can't be renewed either
                 hold_keys = tuple(iter_hold_keys(certificate))
         inventory[_VERSIONS_TITLE, key] = InventoryEntry(key, serial.encode(), parent, hold_keys)
-    inventory[parent] = InventoryEntry(key, _compute_digest(settings))
+    serials = tuple(list_current_and_previous_serials(certificate))
+    inventory[parent] = InventoryEntry(key, _compute_digest(settings), serials=serials)
     for name in filter(None, map(str.strip, (certificate.domain, *certificate.san.split(",")))):
         label = f"{name} in {key}"
         inventory["Certificate names", label] = InventoryEntry(label, parent=parent)
@@ -170,8 +173,8 @@ def find_holds(inventory: Inventory, revoked_serials: Collection[str]) -> Mappin
 
 
 def list_serials(inventory: Inventory) -> set[str]:
-    """Return the serial numbers of the issued certificates."""
-    return {entry.digest.decode() for (title, _), entry in inventory.items() if title == _VERSIONS_TITLE}
+    """Return the serial numbers of the certificates, including their earlier versions."""
+    return {serial for entry in inventory.values() for serial in entry.serials}
 
 
 def describe_token(token: Token) -> Inventory:

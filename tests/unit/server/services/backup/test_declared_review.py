@@ -79,13 +79,23 @@ async def test_interrupted_restore_merges_differently_split_shards_and_replaces_
 async def test_review_names_later_revocations_of_certificates_that_the_backup_lacks():
     [sample] = [sample for sample in SAMPLES if sample.declaration.kind is keys.PRIVATE_CA_REVOKED]
     storage = create_storage("production")
-    storage.seed("certificates/alice/shop", {"cert": "certificate", "serial": "b"})
+    storage.seed("certificates/alice/shop", {"cert": "certificate", "serial": "b", "others": "d:1:2"})
     await store_sample_records(storage, sample, {"a": 1})
     backup = await create_backup_bytes(storage)
-    await store_sample_records(storage, sample, {"b": 1, "c": 1})
+    await store_sample_records(storage, sample, {"b": 1, "c": 1, "d": 1})
     await restore(backup, storage, replacing=True)
     review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
     assert review.unknown_serials == ("c",)
+
+
+async def test_review_omits_the_size_class():
+    [sample] = [sample for sample in SAMPLES if sample.declaration.kind is keys.INSTALLATION_SIZE]
+    storage = create_storage("production")
+    backup = await create_backup_bytes(storage)
+    await store_sample_records(storage, sample, {"large": 2})
+    await restore(backup, storage, replacing=True)
+    review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
+    assert review.entries == ()
 
 
 async def read_review(buyer):
