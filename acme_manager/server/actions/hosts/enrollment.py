@@ -104,7 +104,11 @@ async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]
         viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
     commands = await current_services().hosts.enrollment.commands.list_open_commands()
-    return [command for command in commands if viewer.can_see_owner(command.certificate.owner)]
+    return [
+        command
+        for command in commands
+        if viewer.can_see_owner(command.certificate.owner) and not command.is_permanently_refused
+    ]
 
 
 async def cancel_install_command(viewer: Viewer, command_id: str) -> None:

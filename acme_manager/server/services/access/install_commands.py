@@ -45,6 +45,7 @@ class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
     certificate: CertificateId
     origin: CredentialOrigin
     expires_at: datetime
+    is_permanently_refused: bool
 
     @property
     def sort_key(self) -> SortKey:
@@ -75,14 +76,22 @@ class InstallCommands:
     def require_authorized_creator(self, invitation: Invitation) -> None:
         """Raise AccessDenied unless the creator of a command may still enroll hosts. A logout changes nothing."""
         login = _parse_login(invitation)
-        if login is None:
-            return
-        is_valid = self.sessions.is_credential_still_valid(login)
-        if not is_valid or not (login.admin or self.sessions.is_team_member(login)):
+        if login is not None and not self._may_enroll_hosts(login):
             raise AccessDenied(
                 "the install command no longer works, because the permissions of its creator were removed or "
                 "changed: create a new install command"
             )
+
+    def _may_enroll_hosts(self, login: LoginSession) -> bool:
+        return self.sessions.is_credential_still_valid(login) and (login.admin or self.sessions.is_team_member(login))
+
+    def _is_permanently_refused(self, invitation: Invitation) -> bool:
+        """Return True if a command can never work again, because an invited user's former credential never returns.
+
+        Other creators can regain their access, for example through a team's groups, so their commands stay cancellable.
+        """
+        login = _parse_login(invitation)
+        return login is not None and bool(login.user_id) and not self._may_enroll_hosts(login)
 
     async def list_open_commands(self) -> Sequence[OpenInstallCommand]:
         """Return the open commands of all owners, the latest first."""
@@ -92,6 +101,7 @@ class InstallCommands:
                 certificate=CertificateId.from_key(invitation.sealed_payload),
                 origin=get_invitation_origin(invitation),
                 expires_at=datetime.fromisoformat(invitation.record["expires"]),
+                is_permanently_refused=self._is_permanently_refused(invitation),
             )
             for invitation in await self.invitations.list_unused_invitations()
             if invitation.is_for_host

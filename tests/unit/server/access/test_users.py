@@ -311,6 +311,17 @@ async def test_former_role_revives_no_session_or_link():
         await accept(api, await invite(api, "dora", key=key))
 
 
+async def test_install_command_is_not_listed_after_a_role_change():
+    async with open_api() as api:
+        invitation = await invite(api, "ben")
+        command = await create_install_command(api, "a.example.com", await accept(api, invitation))
+        assert len(await call(api, "GET", "/enrollments")) == 1
+        for role in ("viewer", "administrator"):
+            await call(api, "PUT", f"/users/{invitation['user']['id']}/role", {"role": role})
+            assert await call(api, "GET", "/enrollments") == []
+            assert (await api.client.post("/api/v1/invitation/host", json=command)).status_code == 403
+
+
 async def test_offboarding_does_not_confuse_a_user_with_a_namesake():
     async with open_api() as api:
         await invite(api, "walt")
