@@ -157,12 +157,18 @@ def _needs_another_issuer(condition: CertificateCondition, issuer: str, unavaila
     return condition.code is ConditionCode.NO_ISSUER or is_unsuitable or (needs_order and issuer in unavailable_issuers)
 
 
+def _needs_new_csr(case: CertificateCase) -> bool:
+    """Return True if a renewal would send the CSR of a compromised key again."""
+    is_compromised = case.condition.code is ConditionCode.KEY_DISCLOSED or bool(case.about.revoked_at)
+    return is_compromised and bool(case.about.csr)
+
+
 def _iter_steps(case: CertificateCase, *, is_repeatable: bool) -> Iterator[FixStep]:
     if case.has_certificate:
         yield from _iter_certificate_steps(case, is_repeatable=is_repeatable)
     else:
         yield FixStep.EDIT_REQUEST if case.condition.code is ConditionCode.REQUEST_FAILED else FixStep.REQUEST_AGAIN
-    if is_repeatable:
+    if is_repeatable and not _needs_new_csr(case):
         yield FixStep.RETRY_ALL
 
 
@@ -181,5 +187,6 @@ def _iter_certificate_steps(case: CertificateCase, *, is_repeatable: bool) -> It
         condition.remedy in _RETRYABLE_REMEDIES
         and condition.code not in _NOT_RETRYABLE_CODES
         and not condition.under_way
+        and not _needs_new_csr(case)
     ):
         yield FixStep.RENEW

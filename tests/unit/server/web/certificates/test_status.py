@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.admin_cli.status import format_status
 from acme_manager.common.errors import IssuerUnavailable
+from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.health.health import HealthReason, evaluate_health
 from acme_manager.domain.health.status import describe_health
 from acme_manager.domain.renewal.plan import RenewalState
@@ -21,6 +22,7 @@ from tests.unit.server.access.caller import Caller
 from tests.unit.server.access.harness import DOMAIN, Scene, open_scene
 from tests.unit.server.access.principals import Principal
 from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.web.browser import Element, parse_html
 
@@ -183,6 +185,18 @@ async def test_exposed_key_without_dns_credentials_leads_to_their_setup(tmp_path
         assert await list_offers_for_exposed_key(scene) == (["Replace key…"], "Replace key…", [])
         fail_renewal(scene, "timeout")
         assert await list_offers_for_exposed_key(scene) == (["Set up DNS credentials"], "Set up DNS credentials", [])
+
+
+async def test_renewal_is_not_offered_for_the_csr_of_an_exposed_key(tmp_path, monkeypatch):
+    async with open_scene(tmp_path) as scene:
+        monkeypatch.setattr(type(scene.harness.state), "is_key_disclosed", lambda *_: True)
+        scene.harness.state.publish_certificate(
+            replace(scene.certificate, quoted_csr=encode_quoted_text(csr_for(DOMAIN)))
+        )
+        assert await list_offers_for_exposed_key(scene) == (["Replace key…"], "Replace key…", [])
+        fail_renewal(scene, "timeout")
+        _, _, api_actions = await list_offers_for_exposed_key(scene)
+        assert api_actions == []
 
 
 async def list_offers_for_exposed_key(
