@@ -103,6 +103,11 @@ class Viewer:
         return self.is_admin_or_auditor or self.public
 
     @property
+    def can_read_audit_log(self) -> bool:
+        """Whether the viewer can open the audit log. A token needs the scope `read`."""
+        return not self.public and (self.token is None or Scope.READ.is_granted_by(self.token.scope))
+
+    @property
     def read_access(self) -> CertificateAccessFilter:
         """The certificates that the viewer can see."""
         if self.sees_all:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import InvalidRequest, StillStarting, StorageUnavailable
+from acme_manager.common.errors import InvalidRequest, MissingScope, StillStarting, StorageUnavailable
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS, DELETE_ACTION, REVOKE_ACTION
@@ -39,7 +39,6 @@ from acme_manager.server.actions.audit import (
     collect_token_names,
     explain_missing_entries,
 )
-from acme_manager.server.http_server.requests.auth import require_scope
 from acme_manager.server.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.downloads import get_csv_byte_order_mark
@@ -127,8 +126,8 @@ async def _require_audit_reader() -> Viewer:
     """Return the viewer. Raises NotAuthenticated, and MissingScope for a token without the scope `read`."""
     viewer = await get_current_viewer()
     viewer.require_login()
-    if viewer.token is not None:
-        require_scope(viewer.token, Scope.READ)
+    if not viewer.can_read_audit_log:
+        raise MissingScope(Scope.READ)
     return viewer
 
 

@@ -202,7 +202,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "approvals": viewer.is_admin_or_auditor
         or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()),
         "readiness": viewer.is_admin_or_auditor,
-        "audit": not viewer.public,
+        "audit": viewer.can_read_audit_log,
         "teams": viewer.is_admin_or_auditor or viewer.is_team_member,
         "tokens": viewer.sees_all or viewer.is_team_member,
         "acme-clients": _can_review_acme_clients(viewer),
