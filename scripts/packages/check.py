@@ -67,7 +67,8 @@ cookies = urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar())
 itself = urllib.request.HTTPSHandler(context=ssl._create_unverified_context())
 browser = urllib.request.build_opener(cookies, itself)
 def read(page, form=None):
-    return html.unescape(browser.open("https://127.0.0.1:8989/ui/" + page, form).read().decode())
+    markup = browser.open("https://127.0.0.1:8989/ui/" + page, form).read().decode()
+    return html.unescape(markup.replace("<wbr>", ""))
 def send(page, *, form="", **fields):
     token = re.search("name=.form_token. value=.([^ >]+).[ >]", read(form or page))[1]
     return read(page, urllib.parse.urlencode({"form_token": token, **fields}).encode())
