@@ -77,7 +77,7 @@ class PlanExecutor:
                 self._unrepaired_links[subject.identity] = f"the certificate's links can't be rebuilt: {error}"
                 continue
             if damage:
-                _log.warning(
+                _log.info(  # a warning would be reported to the server as a need for manual action
                     "rebuilt the certificate's files from a stored version, with the same key. If this repeats, "
                     "check that your backup and copy tools preserve symbolic links",
                     certificate=subject.identity,

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.config.model import AgentConfig, KeyRenewal
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState
+from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState, StepAction
 from acme_manager.agent.prepared_run import PreparedRun
 from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import AgentState, DestinationDeliveryState
@@ -53,7 +53,7 @@ _SERVED_LABELS: Mapping[str, str] = {
 
 
 async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
-    """Print the status of these certificates, or of the whole host. Return the exit code that a run would have.
+    """Print the status of these certificates, or of the whole host. Return the exit code.
 
     Nothing is changed, and no service is reloaded.
     """
@@ -87,7 +87,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         if state.ran_at:
             print(_describe_last_run(state, context.unix_now), file=sys.stderr)
         without_chain = {identity for identity, result in verification.results.items() if result.lacks_chain}
-        with_problems = {*to_do, *verification.problems, *without_chain}
+        with_problems = {*to_do, *verification.problems, *without_chain, *_find_damaged_certificates(prepared)}
         return _compute_status_exit_code(prepared, selected, with_problems, whole_host=not names)
 
 
@@ -102,6 +102,16 @@ def _compute_status_exit_code(
     if any(subject in with_problems or _has_failed_destination(prepared, subject) for subject in selected):
         return INCOMPLETE
     return OK
+
+
+def _find_damaged_certificates(prepared: PreparedRun) -> Collection[str]:
+    """Return the identities whose files a service may be unable to load until the next run has repaired them."""
+    with_planned_change = {step.identity for step in prepared.steps if step.action is not StepAction.KEEP}
+    return {
+        identity
+        for identity, disk in prepared.plan_input.disk.items()
+        if identity in with_planned_change and _describe_file_damage(disk)
+    }
 
 
 def _has_failed_command(state: AgentState, identity: str) -> bool:
@@ -257,6 +267,18 @@ def _summarize_installed_files(disk: InstalledFilesState | None, server_certific
     """Return the state of a certificate's files in a word or two."""
     if disk is None or disk.certificate is FileState.MISSING:
         return "no"
+    damage = _describe_file_damage(disk)
+    if damage:
+        return damage
+    if server_certificate is not None and disk.fingerprint != server_certificate.fingerprint:
+        return "outdated"
+    return "yes"
+
+
+def _describe_file_damage(disk: InstalledFilesState) -> str:
+    """Return what is wrong with a certificate's files; empty if the files are intact or not installed."""
+    if disk.certificate is FileState.MISSING:
+        return ""
     if disk.link_damage:
         return "damaged"
     if FileState.UNREADABLE in {disk.certificate, disk.key}:
@@ -265,9 +287,7 @@ def _summarize_installed_files(disk: InstalledFilesState | None, server_certific
         return "without key"
     if not disk.key_matches:
         return "wrong key"
-    if server_certificate is not None and disk.fingerprint != server_certificate.fingerprint:
-        return "outdated"
-    return "yes"
+    return ""
 
 
 def _print_status_table(

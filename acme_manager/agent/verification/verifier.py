@@ -79,6 +79,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
     hook_retries: Mapping[str, str] = {}  # why and when `post_cmd_run` is repeated; replaces a failure's message
     not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
     not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
+    install_only: frozenset[str] = frozenset()  # certificates that this host can't renew
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
 
     @property
@@ -108,9 +109,12 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
             if result.is_failure:
                 problems[identity] = result.message
             elif result.status is ServedNameStatus.EXPIRED and result.not_after:
+                if identity in self.install_only:
+                    advice = "Renew the certificate, or import its next version, on its page in the web UI"
+                else:
+                    advice = f"Renew it: acme-manager-client renew {quote(identity)}"
                 problems[identity] = (
-                    f"the installed certificate is in use, but expired on {format_utc_time(result.not_after)}. "
-                    f"Renew it: acme-manager-client renew {quote(identity)}"
+                    f"the installed certificate is in use, but expired on {format_utc_time(result.not_after)}. {advice}"
                 )
         return problems
 
@@ -244,6 +248,7 @@ class DeploymentVerifier:
             addresses={identity: evidence[identity].list_addresses() for identity in identities if common.verify},
             not_revocable=frozenset(not_revocable),
             not_seen=frozenset(identities if common.verify else ()) - for_clients - seen,
+            install_only=frozenset(filter(config.only_installs, (*checked, *on_host))),
             discovery_complete=files_read and not outcome.failure,
         )
         self._update_metrics(config, verification)

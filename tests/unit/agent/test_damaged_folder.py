@@ -162,8 +162,8 @@ async def test_status_shows_the_damage_and_the_log_shows_the_repair(
     assert not (host.certificates / "www.key").exists()
     with capture_logs() as records:
         await host.run()
-    (warning,) = [record for record in records if record["log_level"] == "warning"]
-    assert warning["event"].startswith("rebuilt the certificate's files")
+    assert any(record["event"].startswith("rebuilt the certificate's files") for record in records)
+    assert not [record for record in records if record["log_level"] == "warning"]  # a warning raises an alert
 
 
 async def test_lost_link_does_not_bring_back_a_rolled_back_version(host: Host) -> None:

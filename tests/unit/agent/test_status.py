@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent import hooks
+from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.tables import build_status_row, print_certificate_table
@@ -110,6 +111,36 @@ async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: 
     assert f"acme-manager-client renew {NAME}" in result.problems[0]
     code, output = await status(host, capsys, json=True)
     assert (code, json.loads(output)[0]["verification"]) == (INCOMPLETE, "expired")
+
+
+@pytest.mark.parametrize(("entry", "pull_only"), [({"install": NAME}, False), (WWW, True)])
+async def test_host_that_only_installs_is_not_advised_to_run_renew(host: Host, monkeypatch, capsys, entry, pull_only):
+    host.configure(WWW)
+    await host.run()
+    serve_installed_version(host, monkeypatch)
+    host.configure(entry)
+    host.clock.at += timedelta(days=91)
+    result = await host.run(pull_only=pull_only)
+    _, output = await status(host, capsys, pull_only=pull_only)
+    for text in (result.problems[0], output):
+        assert "import its next version, on its page in the web UI" in text
+        assert "acme-manager-client renew" not in text
+
+
+@pytest.mark.parametrize("damage", ["damaged", "wrong key"])
+async def test_unusable_key_has_exit_code_4_until_the_repair(host: Host, capsys, damage: str):
+    host.configure(WWW, OTHER)
+    await host.run()
+    key_file = host.certificates / f"{NAME}.key"
+    if damage == "damaged":
+        key_file.unlink()
+    else:
+        key_file.write_text(generate_private_key_pem("ec256"))
+    code, output = await status(host, capsys, NAME, json=True)
+    assert (code, json.loads(output)[0]["installed"]) == (INCOMPLETE, damage)
+    assert (await status(host, capsys, "ca/other.test"))[0] == OK
+    await host.run()
+    assert (await status(host, capsys))[0] == OK
 
 
 async def test_failed_command_has_exit_code_5(host: Host, capsys):
