@@ -95,6 +95,12 @@ def test_entry_is_found_with_any_name_in_its_key():
         assert get_runbook_entry(key.replace("…", "a b")) is entry
 
 
+def test_advice_for_a_missing_chain_has_steps_for_outdated_agents():
+    advice = get_runbook_entry("missing chain").advice
+    assert ".fullchain.pem" in advice
+    assert "acme-manager certificate update CERTIFICATE --bundle" in advice
+
+
 def test_unknown_key_has_no_link():
     assert build_runbook_link("from a later release") == build_runbook_link("") == ""
 

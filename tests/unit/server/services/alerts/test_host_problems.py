@@ -173,7 +173,11 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSe
 @pytest.mark.parametrize(
     ("installed", "served", "advice"),
     [
-        ("", ServedCertificateProbe(serial="1"), "Reload the service"),
+        (
+            "",
+            ServedCertificateProbe(serial="1"),
+            "Reload the service that uses the certificate. If the site uses a copy",
+        ),
         # It may also serve an even older one.
         (
             "before",
@@ -183,7 +187,7 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSe
         (
             "",
             ServedCertificateProbe(why="connection refused"),
-            "If the certificate no longer covers",
+            "Check that the service is running",
         ),
     ],
 )

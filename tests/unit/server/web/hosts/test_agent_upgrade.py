@@ -107,6 +107,7 @@ async def test_hosts_page_marks_outdated_agents_and_shows_the_command(monkeypatc
         (marked,) = (row.text for row in page.id("host-list").all("tr") if "Outdated agent" in row.text)
         assert marked.startswith("behind")
         assert "older than 1.10.0 on 1 host" in page.id("upgrade").text
+        assert "can miss an outage" in page.id("upgrade").text
         assert page.id("upgrade").one("pre").text == "curl -fsS http://localhost/install/agent/upgrade | sudo sh"
         matches = (await admin.get("hosts?q=outdated+agent")).id("host-list")
         assert [row.text.split()[0] for row in matches.one("tbody").all("tr")] == ["behind"]
