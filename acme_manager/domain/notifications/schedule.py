@@ -54,7 +54,7 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     within: str = ""  # the ID of the merged notification that included the alert, if any
     worse: float = 0.0  # the time of the last escalation that the receiver was notified of
     parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
-    additions: int = 0  # how often new parts or a higher rank have caused another notification
+    additions: int = 0  # how often new parts or a worse level have caused another notification
     rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
     cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
     outages: tuple[str, ...] = ()  # digests of the `Alert.outages` that the receiver was notified of, the latest first
@@ -188,15 +188,18 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
     parts = _add_part_digests(tracked.parts, alert)
     has_new_parts = parts != tracked.parts or not set(outages).issubset(tracked.outages)
-    may_notify_again = tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(tracked.returns)
+    pause_seconds = _ESCALATION_BACKOFF.get_delay(max(tracked.returns, tracked.additions))
+    may_notify_again = tracked.delivered <= unix_now - pause_seconds
     if may_notify_again and (has_new_parts or level.is_worse_than(tracked.level)):
-        is_addition = has_new_parts or level.escalated_at <= tracked.worse  # a later escalation changes the ID itself
+        needs_new_id = has_new_parts or level.escalated_at <= tracked.worse  # a later escalation changes the ID itself
+        is_addition = needs_new_id or bool(tracked.delivered)
+        has_recurred = bool(tracked.gone and tracked.delivered) and not has_new_parts
         return replace(
             tracked,
             title=title,
             gone=0.0,
             delivered=0.0,
-            returns=tracked.returns + bool(tracked.delivered),
+            returns=tracked.returns + has_recurred,
             worse=max(escalated_at, tracked.worse),
             parts=parts,
             additions=tracked.additions + is_addition,

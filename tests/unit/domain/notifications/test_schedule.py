@@ -447,6 +447,24 @@ def test_each_higher_rank_notifies_once() -> None:
     assert list(map(len, upgraded)) == [0, 0, 1]
 
 
+@pytest.mark.parametrize(
+    ("change", "was_inactive", "is_recurrence"),
+    [
+        ({"severity": Severity.BAD}, False, False),
+        ({"worse": datetime.fromtimestamp(START, UTC)}, False, False),
+        ({"worse": datetime.fromtimestamp(START, UTC)}, True, True),
+        ({"parts": ("chain",)}, False, False),
+        ({"parts": ("chain",)}, True, False),
+    ],
+)
+def test_only_a_recurrence_delays_the_resolution(change: dict, was_inactive: bool, is_recurrence: bool) -> None:
+    ((state, _, _),) = simulate_notifications("xxxx", parts=("reload",))
+    steps = ".x......." if was_inactive else "xx......."
+    sent = simulate_notifications(steps, state, START + 20 * MINUTE, **change)
+    _escalation, (_, step, resolution) = sent
+    assert (resolution.kind, step) == ("solved", 8 if is_recurrence else 5)
+
+
 def test_later_alert_with_a_known_cause_is_sent_only_if_worse_or_left_over() -> None:
     first, later = (make_alert(key, cause="a typo") for key in "ab")
     worse = replace(later, severity=Severity.BAD)
