@@ -37,6 +37,11 @@ class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return True if the port has stopped answering only a moment ago."""
         return bool(self.silent_since) and abs(unix_now - self.silent_since) < _RESTART_GRACE_SECONDS
 
+    @property
+    def restart_deadline(self) -> float:
+        """The Unix time at which a port without an answer no longer counts as restarting."""
+        return self.silent_since + _RESTART_GRACE_SECONDS
+
     def is_closed_web_port(self, unix_now: float) -> bool:
         """Return True if a web server has closed this port for longer than a restart takes."""
         return self.program in WEB_SERVER_PROGRAMS and self.is_closed and not self.is_restarting(unix_now)

@@ -99,6 +99,13 @@ class LocalServiceProber:
 
         return await run_folder_io_in_thread(WebServerConfigCache, look_for_change, timeout=math.inf)
 
+    async def is_any_port_listening(self, endpoints: Collection[str]) -> bool:
+        """Return True if a service listens at one of these `TcpListener.endpoint` values. Makes no connection."""
+        if not endpoints:
+            return False
+        host = await self.find_sites()
+        return any(listener.endpoint in endpoints for listener in host.ports)
+
     async def probe_services(
         self, installed: InstalledCertificateIndex, expected: Collection[str] = ()
     ) -> Mapping[str, Sequence[ServedCertificateObservation]]:

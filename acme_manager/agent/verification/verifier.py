@@ -48,6 +48,7 @@ from acme_manager.agent.verification.probe import (
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
@@ -133,6 +134,8 @@ class DeploymentVerifier:
         self._reloads: set[tuple[str, LeafCertificate]] = set()  # commands that have run, and for which version
         self._identities_with_metric: set[str] = set()
         self._is_watching = False  # no change of a web server was noticed since the last verification
+        self._closed_web_ports: set[str] = set()  # as `TcpListener.endpoint`
+        self._restart_deadline = math.inf  # on Trio's clock: when the next web port has been silent for too long
         self._wake: Callable[[], None] = lambda: None
 
     async def monitor_file_reads(self, wake: Callable[[], None]) -> None:
@@ -142,13 +145,33 @@ class DeploymentVerifier:
             await self._access_monitor.run()
 
     async def monitor_web_servers(self, wake: Callable[[], None]) -> None:
-        """Until cancelled, `wake` the agent when a web server was reloaded, or its configuration has changed."""
+        """Until cancelled, `wake` the agent when a web server starts, stops, stays down, reloads or is reconfigured."""
         while True:
             await trio.sleep(_CHANGE_POLL_INTERVAL_SECONDS)
             with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS):
-                if self._is_watching and await self.prober.have_services_changed():
+                if self._is_watching and await self._is_verification_outdated():
                     self._is_watching = False
                     wake()
+
+    async def _is_verification_outdated(self) -> bool:
+        return (
+            trio.current_time() >= self._restart_deadline
+            or await self.prober.have_services_changed()
+            or await self.prober.is_any_port_listening(self._closed_web_ports)
+        )
+
+    def _watch_web_ports(self, evidence: Collection[CertificateEvidence], unix_now: float) -> None:
+        """Record what `monitor_web_servers` waits for after a verification."""
+        web_ports = [
+            (endpoint, port)
+            for known in evidence
+            for endpoint, port in known.ports.items()
+            if port.program in WEB_SERVER_PROGRAMS
+        ]
+        remaining_seconds = (port.restart_deadline - unix_now for _, port in web_ports if port.is_restarting(unix_now))
+        self._restart_deadline = trio.current_time() + min(remaining_seconds, default=math.inf)
+        self._closed_web_ports = {endpoint for endpoint, port in web_ports if port.is_closed}
+        self._is_watching = True
 
     def _on_certificate_file_read(self, service: LocalServiceId, identity: str) -> None:
         if self.prober.record_file_read(service, identity):
@@ -222,7 +245,7 @@ class DeploymentVerifier:
                     for identity, gaps in self.prober.gaps.items()
                     if identity not in on_host
                 }
-                self._is_watching = True
+                self._watch_web_ports([evidence[identity] for identity in leaves], now.timestamp())
                 not_revocable |= self.prober.outdated_identities
                 not_revocable |= {identity for identity, result in on_host.items() if result.unverified}
                 not_revocable |= {

@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 from collections import Counter
 from datetime import timedelta
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
+import trio
 
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, probe, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
@@ -140,6 +143,48 @@ async def test_stopped_web_server_is_a_failure_but_a_moved_site_is_not(machine: 
     machine.answers["127.0.0.1", 443] = machine.answers.pop(("127.0.0.2", 443))
     assert await machine.verify() != "failure"
     assert await machine.verify(minutes_later=11) == "deployed"
+
+
+async def is_woken_by_next_poll(runner: AgentRunner, seconds_later: float = 0) -> bool:
+    """Return True if one pass of the agent's web server monitor requests a run."""
+    woken = trio.Event()
+    poll_time = trio.current_time() + seconds_later
+    with pytest.MonkeyPatch.context() as patch:
+        sleep = AsyncMock(side_effect=[None])  # the second call ends the monitor
+        patch.setattr(verifier, "trio", SimpleNamespace(sleep=sleep, current_time=lambda: poll_time))
+        with pytest.raises(StopAsyncIteration):
+            await runner.verifier.monitor_web_servers(woken.set)
+    return woken.is_set()
+
+
+async def stop_nginx(machine: Machine) -> AgentRunner:
+    """Return an agent that has just found the port of nginx closed."""
+    machine.web_program = "nginx"
+    await machine.start_services()
+    del machine.answers[WEB]
+    runner = machine.host.runner()
+    await runner.plan_and_apply()
+    return runner
+
+
+async def test_web_server_that_stays_down_wakes_the_agent_once(machine: Machine) -> None:
+    runner = await stop_nginx(machine)
+    assert not await is_woken_by_next_poll(runner)
+    assert await is_woken_by_next_poll(runner, seconds_later=600)
+    machine.host.clock.at += timedelta(minutes=10)
+    assert "nginx no longer listens" in str((await runner.plan_and_apply()).problems)
+    assert not await is_woken_by_next_poll(runner, seconds_later=600)
+
+
+@pytest.mark.parametrize("answers", [True, False])
+async def test_start_of_a_web_server_wakes_the_agent_once(machine: Machine, answers: bool) -> None:
+    runner = await stop_nginx(machine)
+    machine.host.clock.at += timedelta(minutes=10)
+    assert (await runner.plan_and_apply()).problems
+    machine.answers[WEB] = [machine.installed if answers else TIMEOUT]
+    assert await is_woken_by_next_poll(runner)
+    assert not (await runner.plan_and_apply()).problems
+    assert not await is_woken_by_next_poll(runner)
 
 
 async def test_silent_service_is_not_verified_and_alerts_only_after_the_time_for_a_restart(machine: Machine) -> None:
