@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -115,6 +117,35 @@ async def check_audit_log(node, stage):
         await eventually(shows_revocation_and_verifies_log)
 
 
+async def check_no_removed_worker_is_listed(node):
+    """Wait until every listed worker has run under the current leader. Any other worker would become overdue."""
+    leftovers = None
+    async with node.anonymous(**AS_ADMINISTRATOR) as admin:
+
+        async def has_no_leftovers():
+            nonlocal leftovers
+            response = await admin.get("/api/v1/cluster")
+            status = response.json()
+            if not response.is_success or not status["leader_since"] or not status["workers"]:
+                return False
+            term_start = parse_whole_seconds(status["leader_since"])
+            leftovers = {
+                run["worker"]
+                for run in status["workers"]
+                if run["leader_only"] and parse_whole_seconds(run["ended"]) < term_start
+            }
+            leftovers.discard("map upkeep")  # runs hourly from the start of the node, not of the term
+            return not leftovers
+
+        with suppress(trio.TooSlowError):
+            await eventually(has_no_leftovers, within=2 * WAIT_TIMEOUT_SECONDS)
+    assert leftovers == set()
+
+
+def parse_whole_seconds(timestamp):
+    return datetime.fromisoformat(timestamp[: len("2000-01-01T00:00:00")])
+
+
 async def use_every_node(stage, cluster, token, agents, revoked):
     """Issue and revoke a certificate through each node, and wait until the agents have all revocations."""
     for number, node in enumerate(cluster.nodes):
@@ -197,4 +228,5 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
             (await request(client, "approved.pay.example")).raise_for_status()
             assert [entry["name"] for entry in (await admin.get("/api/v1/question")).json()] == ["pending.pay.example"]
         for node in cluster.nodes:
+            await check_no_removed_worker_is_listed(node)
             assert "Traceback" not in node.program.log()[log_offsets[node.name] :]

@@ -75,6 +75,7 @@ _WORKER_TITLES = {
     "tokens of hosts": "host token cleanup",
 }
 # A worker also reports its metrics under the names of the workers that it has replaced, so that queries keep working.
+# List every removed worker of the leader here, or its last run is reported as overdue after a rolling upgrade.
 _REPLACED_WORKERS = {"record storage": ("limits", "sightings", "silences")}
 
 
@@ -167,12 +168,19 @@ class WorkerRunTracker:
                     self._unpublished.add(worker)
 
     def latest_runs(self) -> Sequence[WorkerRun]:
-        """Return each worker's last run, sorted by name: this node's run, or the leader's for leader-only workers."""
+        """Return each worker's last run, sorted by name: this node's run, or the leader's for leader-only workers.
+
+        A worker of an earlier release is omitted once its replacement has run, because no further run will follow.
+        """
         latest = dict(self._shared.items())
         for local_run in (*self._local_runs.values(), *self._runs_in_progress()):
             other_run = latest.get(local_run.worker)
             if other_run is None or other_run.ended <= local_run.ended:
                 latest[local_run.worker] = local_run
+        for replacement in _REPLACED_WORKERS.keys() & latest.keys():
+            for worker in _REPLACED_WORKERS[replacement]:
+                if worker in latest and latest[worker].ended <= latest[replacement].ended:
+                    del latest[worker]
         return [latest[worker] for worker in sorted(latest)]
 
     def has_finished_a_run(self, worker: str) -> bool:

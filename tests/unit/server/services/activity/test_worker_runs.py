@@ -151,3 +151,18 @@ async def test_week_old_or_unreadable_entries_are_removed() -> None:
     clock.at += timedelta(seconds=1)
     await leader.remove_expired_runs()
     assert other.latest_runs() == []
+
+
+@pytest.mark.parametrize("replaced_worker", ["limits", "sightings", "silences"])
+def test_replaced_worker_is_shown_only_while_an_earlier_release_leads(replaced_worker: str) -> None:
+    cluster, clock = SingleNode(), MovableClock()
+
+    def list_workers_after_run(worker: str) -> set[str]:
+        clock.at += timedelta(minutes=1)
+        with node("a", cluster, clock).record_run(worker, HOUR, leader_only=True):
+            pass
+        return {run.worker for run in node("b", cluster, clock).latest_runs()}
+
+    assert list_workers_after_run(replaced_worker) == {replaced_worker}
+    assert list_workers_after_run("record storage") == {"record storage"}
+    assert replaced_worker in list_workers_after_run(replaced_worker)
