@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+import attrs
 import httpx
 import msgspec
 import structlog
@@ -93,16 +94,16 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def open_cluster_membership(
-    context: NodeContext, storage: VaultStorage, on_forget: Callable[[str], None], markers: StorageMarkers | None = None
+    context: NodeContext, storage: VaultStorage, embedded: OpenBaoSupervisor | None
 ) -> AsyncIterator[Ring]:
-    """Start this node's gossip and leader election. Raises ConfigInvalid if listening on the gossip address fails.
-
-    `on_forget` is called with the address of each node that is removed from the cluster permanently. `markers`
-    replaces the marker files of the configuration.
-    """
+    """Start this node's gossip and leader election. Raises ConfigInvalid if listening on the gossip address fails."""
     config = context.settings.config
-    markers = markers or StorageMarkers.from_config(config, context.flags)
+    markers = (embedded.markers if embedded else None) or StorageMarkers.from_config(config, context.flags)
     settings = build_ring_settings(config, context.flags)
+    if embedded and embedded.address:
+        settings = attrs.evolve(
+            settings, storage_host=embedded.address.host, get_storage_hosts=embedded.get_member_hosts
+        )
     prefix = config.vault.certificate_prefix
     try:
         bound_transport = UdpTcpTransport.bind(*settings.address.bind)
@@ -127,7 +128,7 @@ async def open_cluster_membership(
                 clock=context.clock,
                 rng=random.Random(),  # noqa: S311 spreads load, not used for secrets
                 registry=context.registry,
-                on_forget=on_forget,
+                on_forget=embedded.schedule_node_removal if embedded else lambda _host: None,
             ) as ring,
             run_in_background(
                 partial(
@@ -311,12 +312,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             context.registry,
             credential_cache=VaultCredentialCache(folder / _REFUSED_LOGIN_FILE_NAME if folder else None),
         ) as storage,
-        open_cluster_membership(
-            context,
-            storage,
-            embedded.schedule_node_removal if embedded else lambda _host: None,
-            embedded.markers if embedded else None,
-        ) as ring,
+        open_cluster_membership(context, storage, embedded) as ring,
         run_in_background() as issuer_nursery,
         open_leader_forwarder(
             ring, tls, lambda: ForwardingTimeouts(response=settings.common.cert_timeout + 30), context.pauses

@@ -152,7 +152,8 @@ class _RaftMaintenance:
         membership = await self._check_own_membership(self.bao.admin_client, state)
         if membership is not RaftMembership.MEMBER:
             return membership
-        self._hosts = {*self._place.members, *(server.host for server in servers)}
+        self.node.raft_hosts = frozenset(server.host for server in servers)
+        self._hosts = {*self._place.members, *self.node.raft_hosts}
         self._leaderless_since = ""
         self._set_failure_tolerance_metric(state.failure_tolerance)
         self._report_problem(

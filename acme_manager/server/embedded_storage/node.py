@@ -365,6 +365,7 @@ class StorageNode:
     # Hosts that the ring has forgotten, until the storage has as well.
     stepped_down: trio.Event = attrs.field(factory=trio.Event, init=False)  # see step_down.py
     hosts_to_remove: set[str] = attrs.field(factory=set)
+    raft_hosts: frozenset[str] | None = None  # of all members, as last reported by a storage leader
     unaudited_snapshots: list[Path] = attrs.field(factory=list)  # scheduled snapshots that are not in the audit log yet
     hosts_with_free_disk: set[str] = attrs.field(factory=set)  # other nodes only
     # Keyed by component of `/ready`; None if the component is healthy.

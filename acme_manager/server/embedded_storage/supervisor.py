@@ -86,6 +86,12 @@ class OpenBaoSupervisor:
         """The records that this cluster has data, including those on Kubernetes."""
         return self._node.markers
 
+    def get_member_hosts(self) -> Collection[str] | None:
+        """Return the hosts of the storage cluster, including those that are down; None while they are unknown."""
+        if self._node.raft_hosts is None and not self._node.may_have_peers:
+            return ()
+        return self._node.raft_hosts
+
     async def check_rejoined(self) -> str | None:
         """Return why this node is not yet a healthy member of the storage cluster after its start, or None."""
         if not self.usable.is_set():

@@ -36,6 +36,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     storage: str | None = None  # the ID of the node's storage; None from an earlier release
     reads: Annotated[int, msgspec.Meta(ge=formats.FIRST)] = formats.FIRST  # newest readable storage format
     strangers: tuple[str, ...] = ()  # some recently seen nodes of other clusters
+    storage_host: str = ""  # the node's host in the cluster of embedded storage; empty from an earlier release
 
     def uses_storage(self, storage_id: str) -> bool | None:
         """Return whether the node uses the storage with this ID (empty if unknown); None if it has not checked yet."""

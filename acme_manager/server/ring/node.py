@@ -404,6 +404,7 @@ class Ring(Cluster):
             "terms_lost": self.election.terms_lost,
             "voters": list(self.voters),
             "storage_refused": self.storage.error is not None,
+            "format_blocked_by": self.storage.list_hosts_blocking_new_format(),
             "strangers": self.member_registry.list_foreign_nodes(),  # nodes of other clusters
             "heartbeats": self.heartbeats,
             **self.swim.membership.statistics(),
@@ -641,6 +642,7 @@ class Ring(Cluster):
             storage=self.storage.storage_id,
             reads=self.settings.max_readable_format,
             strangers=tuple(labels[:_MAX_PUBLISHED_FOREIGN_NODES]),
+            storage_host=self.settings.storage_host,
         )
         self.replica.publish_node_attribute(member_registry.NODE_RECORD_ATTRIBUTE, msgspec.msgpack.encode(record))
 

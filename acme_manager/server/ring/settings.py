@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import cast
 
 import attrs
@@ -52,6 +52,8 @@ class RingSettings:
     force_new_cluster: bool = False
     max_readable_format: int = formats.NEWEST  # the newest storage format that this program reads
     is_test_copy: bool = False
+    storage_host: str = ""  # this node's host in the cluster of embedded storage
+    get_storage_hosts: Callable[[], Collection[str] | None] = tuple  # all hosts of that cluster; None while unknown
 
     @classmethod
     def from_flags(cls, flags: Flags, *, api_url: str, keyring: Keyring) -> RingSettings:

@@ -181,6 +181,17 @@ class StorageGuardDriver:
             max((identity.format for identity in identities if identity is not None), default=formats.FIRST),
         )
 
+    def list_hosts_blocking_new_format(self) -> list[str]:
+        """Return the absent members of embedded storage, if all other nodes can read a newer format.
+
+        Such a member may come back with any release, however long it has been gone.
+        """
+        if self.view.identity is None or self._compute_common_readable_format() <= self.get_data_format():
+            return []
+        records = map(self._member_registry.get_node_record, self._list_recent_nodes())
+        recent_hosts = {record.storage_host for record in records if record is not None}
+        return sorted(set(self._settings.get_storage_hosts() or ()) - recent_hosts)
+
     async def require_usable(self) -> None:
         """Wait for the first check of storage. Raises WrongStorage or StorageUnavailable unless it is the cluster's."""
         await self._first_check_finished.wait()
@@ -385,17 +396,28 @@ class StorageGuardDriver:
         identity = self.view.identity or (watermark.identity if watermark else None)
         if identity is None or self.view.is_switching_storage:  # accepted storage may be a copy, so it needs a new ID
             identity = StorageIdentity(id=secrets.token_hex(8), format=identity.format if identity else formats.FIRST)
-        data_format = max(self.get_data_format(), self._compute_common_readable_format())
+        data_format = self.get_data_format()
+        if not self._must_wait_for_storage_members():
+            data_format = max(data_format, self._compute_common_readable_format())
         (superseded,) = self.view.accepted_watermark or (None,)
         if superseded is not None and data_format >= formats.STORAGE_GENERATIONS:
             identity = replace(identity, generation=max(identity.generation, superseded.identity.generation + 1))
         return replace(identity, format=data_format, test_copy=self._settings.is_test_copy, overwritten=None)
 
-    def _compute_common_readable_format(self) -> int:
-        """Return the newest storage format that every node can read.
+    def _must_wait_for_storage_members(self) -> bool:
+        """Return True if a member of embedded storage may need the current format. New storage has no format yet."""
+        if self.view.identity is None:
+            return False
+        return self._settings.get_storage_hosts() is None or bool(self.list_hosts_blocking_new_format())
 
-        A gone voter may come back, and so may any recently gone node. Each counts with the format that it last
-        reported.
+    def _compute_common_readable_format(self) -> int:
+        """Return the newest storage format that every recent node can read, according to its last report."""
+        return min(map(self._member_registry.get_max_readable_format, self._list_recent_nodes()))
+
+    def _list_recent_nodes(self) -> set[str]:
+        """Return the names of the running nodes, the voters and the recently gone nodes.
+
+        Other gone nodes don't count, because a node that was replaced under a new name never comes back.
         """
         cutoff = trio.current_time() - self._lease_config.forget_after
         peers = [
@@ -403,8 +425,7 @@ class StorageGuardDriver:
             for peer in self._member_registry.iter_election_peers()
             if peer.capable and (peer.is_present or peer.since > cutoff)
         ]
-        names = {self._settings.name, *self._quorum.voters, *(peer.name for peer in peers)}
-        return min(map(self._member_registry.get_max_readable_format, names))
+        return {self._settings.name, *self._quorum.voters, *(peer.name for peer in peers)}
 
     def _list_joined_peer_processes(self) -> frozenset[tuple[str, int]]:
         """Return the name and start counter of each peer that reports that it has joined."""

@@ -285,7 +285,7 @@ def _storage_error_caused_by_down_nodes(context: SystemAlertContext) -> str:
 
 
 def find_member_problems(context: SystemAlertContext) -> Iterator[Problem]:
-    """Yield the other nodes that are down, or use the wrong storage."""
+    """Yield the other nodes that are down, use the wrong storage, or block a new storage format."""
     members = context.cluster.describe_members()
     _, _, storage = _storage_error_caused_by_down_nodes(context).partition(": ")
     for member in members:
@@ -314,15 +314,22 @@ def find_member_problems(context: SystemAlertContext) -> Iterator[Problem]:
                 fix=Fix("cluster"),
             )
     member_names = {member["name"] for member in members}
-    if missing_voters := [
-        name for name in context.cluster.get_statistics().get("voters", ()) if name not in member_names
-    ]:
+    statistics = context.cluster.get_statistics()
+    if missing_voters := [name for name in statistics.get("voters", ()) if name not in member_names]:
         yield Problem(
             key="voters",
             code="node",
             subject=_CLUSTER,
             names=(format_truncated_name_list(missing_voters),),
             fix=Fix("cluster"),
+        )
+    if blocking_hosts := statistics.get("format_blocked_by"):
+        yield Problem(
+            key="format blocked",
+            code="format blocked",
+            names=(format_truncated_name_list(blocking_hosts),),
+            reason=f"The cluster keeps storage format {context.cluster.get_data_format()}, so features that need a "
+            "newer format are unavailable",
         )
 
 

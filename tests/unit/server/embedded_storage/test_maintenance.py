@@ -84,3 +84,13 @@ def test_every_storage_election_is_logged_once(loop, monkeypatch):
     for leader in ("1", "1", None, None, "1", "2", "2"):
         loop._log_leader_change(RaftState(leader=leader) if leader else None)
     assert [call.kwargs.get("leader") for call in log.info.call_args_list] == [None, "1", "2"]
+
+
+@pytest.mark.parametrize(("may_have_peers", "initial_hosts"), [(True, None), (False, ())])
+async def test_member_hosts_include_nodes_that_are_down(loop, may_have_peers, initial_hosts):
+    servers = build_servers("VLvn")
+    loop.node.configure_mock(raft_hosts=None, may_have_peers=may_have_peers, raft_address=servers[0].address)
+    supervisor = OpenBaoSupervisor(loop.node, MagicMock())
+    assert supervisor.get_member_hosts() == initial_hosts
+    await loop._maintain_with_leader(RaftState(leader="1", servers={server.id: server for server in servers}))
+    assert supervisor.get_member_hosts() == {"0", "1", "2", "3"}

@@ -273,6 +273,68 @@ def test_absent_voter_blocks_new_format() -> None:
     virtually(scenario)
 
 
+def test_lost_node_stops_blocking_new_format_with_external_storage() -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster(**OLD)
+        for number in (1, 2):
+            await upgrade(harness, number)
+        harness.kill(harness.nodes["n3"])
+        await all_write(harness, formats.NEWEST, within=300)
+
+    virtually(scenario)
+
+
+@pytest.mark.parametrize("remedy", ["upgrade", "removal"])
+def test_absent_member_of_embedded_storage_blocks_new_format(remedy: str) -> None:
+    async def scenario(harness: Harness) -> None:
+        hosts: list[str] | None = ["host1", "host2", "host3"]
+
+        async def start_upgraded(number: int) -> None:
+            await harness.start(number, storage_host=f"host{number}", get_storage_hosts=lambda: hosts)
+
+        async def restart_first_two_nodes() -> None:
+            for number in (1, 2):
+                harness.kill(harness.nodes[f"n{number}"])
+            await trio.sleep(5)
+            for number in (1, 2):
+                await start_upgraded(number)
+            await harness.agreed(within=60)
+
+        async def check_after(seconds: float, data_format: int, blocking_hosts: list[str]) -> None:
+            await trio.sleep(seconds)
+            for node in harness.nodes.values():
+                assert node.ring.get_data_format() == data_format
+                assert node.ring.get_statistics()["format_blocked_by"] == blocking_hosts
+
+        await harness.cluster(**OLD)
+        await restart_first_two_nodes()
+        await check_after(10, formats.FIRST, [])
+        harness.kill(harness.nodes["n3"])
+        await check_after(300, formats.FIRST, ["host3"])
+
+        hosts = None  # storage has not reported its members yet, and no node remembers n3
+        await restart_first_two_nodes()
+        await check_after(30, formats.FIRST, [])
+        hosts = ["host1", "host2", "host3"]
+        await check_after(30, formats.FIRST, ["host3"])
+
+        if remedy == "upgrade":
+            await start_upgraded(3)
+        else:
+            hosts.remove("host3")
+        await check_after(30, formats.NEWEST, [])
+
+    virtually(scenario)
+
+
+def test_new_storage_gets_newest_format_without_waiting_for_its_members() -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.start(1, joins=(), get_storage_hosts=lambda: None)
+        await all_write(harness, formats.NEWEST, within=30)
+
+    virtually(scenario)
+
+
 def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> None:
     async def scenario(harness: Harness) -> None:
         await harness.cluster()

@@ -121,6 +121,16 @@ async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
             assert ("Embedded storage reports: 1 more failure stops writes." in alerts[0].detail) is not bool(more)
 
 
+async def test_alert_names_the_host_that_blocks_the_new_storage_format() -> None:
+    class Blocked(SingleNode):
+        def get_statistics(self) -> dict[str, Any]:
+            return {"format_blocked_by": ["10.0.0.3"]}
+
+    async with open_api(replaced={"cluster": Blocked()}) as api:
+        (alert,) = await compute_viewed_alerts(api.services)
+        assert alert.title == "The new storage format is waiting for 10.0.0.3"
+
+
 async def test_without_quorum_every_page_warns_that_changes_are_impossible() -> None:
     async with open_api(replaced={"cluster": Leaderless()}) as api:
         admin = Browser(api)
