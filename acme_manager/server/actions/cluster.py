@@ -84,7 +84,8 @@ class ClusterStatusView:
         watch = current_services().activity.node_status
         members = cluster.describe_members()
         statistics = cluster.get_statistics()
-        write_error = get_write_unavailable_error(cluster)
+        isolation = current_services().health.isolation
+        write_error = get_write_unavailable_error(cluster) or isolation.explain_failed_forwarding()
         self.leader = cluster.get_leader_name()
         self.why_not = "" if write_error is None else str(write_error)  # why nothing can be written
         self.term = statistics.get("leader_term") or 0

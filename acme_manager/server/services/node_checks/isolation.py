@@ -70,7 +70,16 @@ class IsolationMonitor:
         failing_since = self._storage_failing_since
         if failing_since is not None and trio.current_time() - failing_since >= _MAX_STORAGE_FAILURE_SECONDS:
             return f"this node can't use storage, although the leader '{leader}' can: see the part 'storage'"
-        is_unreached = leader == self._unreached_leader and self._forwarding_failure_count >= _MIN_FORWARDING_FAILURES
-        if is_unreached and leader.encode() in self._reached_leader.values_of_other_nodes().values():
+        if self._is_unreached(leader) and leader.encode() in self._reached_leader.values_of_other_nodes().values():
             return f"this node can't forward writes to '{leader}', although other nodes can: see the part 'forwarding'"
         return None
+
+    def explain_failed_forwarding(self) -> str | None:
+        """Return an error if this follower can't reach the current leader's API, even if no other node can."""
+        leader = self._cluster.get_leader_name()
+        if leader is None or not self._is_unreached(leader):
+            return None
+        return f"this node can't forward writes to the leader '{leader}': check the network path to the leader's API"
+
+    def _is_unreached(self, leader: str) -> bool:
+        return leader == self._unreached_leader and self._forwarding_failure_count >= _MIN_FORWARDING_FAILURES

@@ -10,10 +10,12 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.server.embedded_storage.decisions import CLUSTER_COMPONENT, RaftServer, describe_down_voters
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.leader.differences import StorageResyncResult
+from acme_manager.server.services.node_checks.isolation import IsolationMonitor
 from acme_manager.server.services.runtime.readiness import HealthResults
 from acme_manager.server.services.settings import Settings
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.socket_server import Follower
 from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.web.browser import Browser, administrator, owner
@@ -121,14 +123,22 @@ async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
             assert ("Embedded storage reports: 1 more failure stops writes." in alerts[0].detail) is not bool(more)
 
 
-async def test_alert_names_the_host_that_blocks_the_new_storage_format() -> None:
-    class Blocked(SingleNode):
-        def get_statistics(self) -> dict[str, Any]:
-            return {"format_blocked_by": ["10.0.0.3"]}
+async def test_follower_is_not_writable_while_it_cannot_reach_the_leader() -> None:
+    async def failing_probe() -> HealthResults:
+        return {"forwarding": "no response"}
 
-    async with open_api(replaced={"cluster": Blocked()}) as api:
-        (alert,) = await compute_viewed_alerts(api.services)
-        assert alert.title == "The new storage format is waiting for 10.0.0.3"
+    cluster = Follower("http://127.0.0.1:1")
+    async with open_api(replaced={"cluster": cluster, "health.isolation": IsolationMonitor(cluster)}) as api:
+
+        async def read_status() -> Any:
+            return await (await api.client.get("/api/v1/cluster", headers={"X-API-Key": "admin"})).get_json()
+
+        for is_writable in (True, False):  # a single failure is normal during a failover
+            await api.services.health.isolation.run_forwarding_probe(failing_probe)
+            assert (await read_status())["writable"] is is_writable
+        assert "can't forward writes to the leader 'node-b'" in (await read_status())["write_error"]
+        cluster.leader_name = "node-c"
+        assert (await read_status())["writable"]
 
 
 async def test_without_quorum_every_page_warns_that_changes_are_impossible() -> None:
