@@ -12,6 +12,7 @@ import pytest
 import trio
 from cryptography import x509
 
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
@@ -134,7 +135,7 @@ async def check_no_removed_worker_is_listed(node):
                 for run in status["workers"]
                 if run["leader_only"] and parse_whole_seconds(run["ended"]) < term_start
             }
-            leftovers.discard("map upkeep")  # runs hourly from the start of the node, not of the term
+            leftovers -= {"map upkeep", "revocation lists"}  # these workers don't run at the start of a term
             return not leftovers
 
         with suppress(trio.TooSlowError):
@@ -143,7 +144,7 @@ async def check_no_removed_worker_is_listed(node):
 
 
 def parse_whole_seconds(timestamp):
-    return datetime.fromisoformat(timestamp[: len("2000-01-01T00:00:00")])
+    return datetime.fromisoformat(timestamp).replace(microsecond=0)
 
 
 async def use_every_node(stage, cluster, token, agents, revoked):
@@ -216,6 +217,8 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
 
             async def new_format_is_in_use():
+                if (await admin.get("/api/v1/cluster")).json().get("storage_format") != formats.NEWEST:
+                    return False
                 return (await request(client, "kept.example", reuse_key=True)).is_success
 
             async def hidden_name_raises_an_alert():

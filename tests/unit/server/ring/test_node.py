@@ -290,7 +290,9 @@ def test_absent_member_of_embedded_storage_blocks_new_format(remedy: str) -> Non
         hosts: list[str] | None = ["host1", "host2", "host3"]
 
         async def start_upgraded(number: int) -> None:
-            await harness.start(number, storage_host=f"host{number}", get_storage_hosts=lambda: hosts)
+            await harness.start(
+                number, storage_host=f"host{number}", get_storage_hosts=lambda: hosts, heartbeat_timeout=10
+            )
 
         async def restart_first_two_nodes() -> None:
             for number in (1, 2):
@@ -310,7 +312,7 @@ def test_absent_member_of_embedded_storage_blocks_new_format(remedy: str) -> Non
         await restart_first_two_nodes()
         await check_after(10, formats.FIRST, [])
         harness.kill(harness.nodes["n3"])
-        await check_after(300, formats.FIRST, ["host3"])
+        await check_after(90, formats.FIRST, ["host3"])
 
         hosts = None  # storage has not reported its members yet, and no node remembers n3
         await restart_first_two_nodes()

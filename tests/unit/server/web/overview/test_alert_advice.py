@@ -319,6 +319,9 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
             async with view.expect_alert(known):
                 node.figures = {}
                 await view.look(look)
+        node.figures = {"format_blocked_by": ["10.0.0.3"]}
+        async with view.expect_alert("format blocked", "10.0.0.3"):
+            node.figures = {}
         node.figures = {"leader_elsewhere": "node-2"}
         async with view.expect_alert("forwarding"):
             node.figures = {}
