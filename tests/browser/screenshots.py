@@ -32,6 +32,7 @@ from tests.support.node import API_KEY, AS_ADMINISTRATOR
 
 _MANUAL_FOLDER = Path(__file__).parents[2] / "docs" / "images"
 _MAX_MANUAL_HEIGHT_PIXELS = 1600
+_NORMAL_DAY_HEIGHT_PIXELS = 520
 _MAX_TOUR_HEIGHT_PIXELS = 8000
 _SMOOTH_TEXT_FLAGS = ("--font-render-hinting=none", "--disable-lcd-text")
 _NORMAL_DAY_PAGES: Mapping[str, str] = {"normal-day": ""}
@@ -54,12 +55,14 @@ def main(arguments: list[str]) -> None:
         if arguments:
             _capture_tour(browser, Path(name), Path(arguments[0]), *arguments[1:])
         else:
-            _capture_manual_pages(browser, partial(open_small_demo, Path(name)), _NORMAL_DAY_PAGES)
-            _capture_manual_pages(browser, partial(open_demo, Path(name)), _MANUAL_PAGES)
+            _capture_manual_pages(
+                browser, partial(open_small_demo, Path(name)), _NORMAL_DAY_PAGES, _NORMAL_DAY_HEIGHT_PIXELS
+            )
+            _capture_manual_pages(browser, partial(open_demo, Path(name)), _MANUAL_PAGES, _MAX_MANUAL_HEIGHT_PIXELS)
         browser.close()
 
 
-def _capture_manual_pages(browser: Browser, open_cluster, pages: Mapping[str, str]) -> None:
+def _capture_manual_pages(browser: Browser, open_cluster, pages: Mapping[str, str], max_height: int) -> None:
     with server_thread(open_cluster) as demo, ExitStack() as stack:
         steps = {"steps": ["issuer", "dns", "certificate", "host", "notifications"]}
         httpx.post(f"{demo.value.url}/api/v1/get-started", json=steps, headers=AS_ADMINISTRATOR).raise_for_status()
@@ -67,7 +70,7 @@ def _capture_manual_pages(browser: Browser, open_cluster, pages: Mapping[str, st
         for name, address in pages.items():
             path = _MANUAL_FOLDER / f"{name}.png"
             with Scene(name, admin, address).open():
-                screenshot = _take_screenshot(admin.page, _MAX_MANUAL_HEIGHT_PIXELS)
+                screenshot = _take_screenshot(admin.page, max_height)
             _reduce_palette(Image.open(io.BytesIO(screenshot)).convert("RGB")).save(path, optimize=True)
             say(f"{path.name}: {path.stat().st_size / 1000:.0f} kB")
         admin.check()
