@@ -33,7 +33,8 @@ async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: P
         assert done.returncode == 0, output
         after = await read_stored_account(site)
         assert after["account"] == before["account"]
-        assert set(after) == {"owner", "private_key", "account", "directory", "kid", "created_at"}
+        assert "directory" in before
+        assert set(after) == set(before)
         assert after["private_key"] != before["private_key"]
         load_pem_private_key(after["private_key"].encode(), None)
         assert "PRIVATE KEY" not in output
