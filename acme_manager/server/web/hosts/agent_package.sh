@@ -68,7 +68,7 @@ EOF
 
 require_package() {
   [ -n "$format" ] || fail "The agent needs Linux with apt, dnf, zypper or yum. For other systems, there are ACME clients: $url/ui/manual/deployment/acme-clients.html"
-  [ -n "$file" ] || fail "$url has no package of the agent for this host ($format, $architecture). On the server, install acme-manager-client-packages from a release for all architectures: $url/ui/manual/installation/install.html#get-the-packages"
+  [ -n "$file" ] || fail "$url has no package of the agent for this host ($format, $architecture). For amd64 and arm64, install acme-manager-client-packages from a complete release on the server: $url/ui/manual/installation/install.html#get-the-packages"
 }
 
 installed_version() { # prints nothing if the agent is not installed as a package

@@ -56,7 +56,12 @@ def install_script(packages: str) -> str:
 @pytest.mark.parametrize(
     ("stubs", "message"),
     [
-        ({"dpkg": "echo riscv64"}, "https://acme.test has no package of the agent for this host (deb, riscv64)."),
+        (
+            {"dpkg": "echo riscv64"},
+            "https://acme.test has no package of the agent for this host (deb, riscv64). For amd64 and arm64, install"
+            " acme-manager-client-packages from a complete release on the server:"
+            " https://acme.test/ui/manual/installation/install.html#get-the-packages",
+        ),
         (
             {"curl": "exit 6"},
             "The agent's package could not be downloaded from https://acme.test. Nothing has changed. Check the"
@@ -68,7 +73,7 @@ def install_script(packages: str) -> str:
         ),
     ],
 )
-def test_install_script_explains_in_one_sentence_why_agent_is_unavailable(
+def test_install_script_explains_in_one_line_why_agent_is_unavailable(
     tmp_path: Path, stubs: dict[str, str], message: str
 ) -> None:
     usual = {"id": "echo 0", "dpkg": "echo amd64", "apt-get": "", "curl": "", "acme-manager-client": "exit 1"}
