@@ -34,6 +34,7 @@ RELEASED_KEYS = {
     "failed DNS credentials …",
     "failed rule …",
     "forecast limits of …",
+    "format blocked",
     "hosts … …",
     "identities",
     "identities … …",
