@@ -69,6 +69,7 @@ async def _inject_faults(faults: Sequence[str], cluster: Cluster) -> Result:
         await cluster.restart_from_storage()
         violations = await workload.check_when_converged(MAX_READ_STALENESS_SECONDS)
     if not violations:
+        await trio.sleep(MAX_READ_STALENESS_SECONDS)  # the entries that the new leader recovers reach followers later
         entries = await export_audit_log(workload.api, cluster.nodes[0].name)
         audit_violations = list(check_requests(entries, workload.api.acknowledged))
         assert not audit_violations, "\n".join(audit_violations)
