@@ -25,7 +25,6 @@ from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
@@ -44,6 +43,7 @@ from acme_manager.server.services.bulk_operations.progress import BulkOperationP
 from acme_manager.server.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.server.services.catalogue.views import CatalogueQuery, DashboardOverview
 from acme_manager.server.services.hosts.status.evaluator import parse_host_alert_owner
+from acme_manager.server.services.hosts.status.problems import HostFacts
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
@@ -293,7 +293,7 @@ def is_outage_confirmed(alert: ActiveAlert, forecast: OutageForecast) -> bool:
     group = get_certificate_group(alert.roots)
     if group is not None:
         return any(_is_outage_of_deployed_certificate(case.id.key, forecast) for case in group.cases)
-    return alert.summary.worse is not None or alert.summary.runbook_key == HostDeploymentStatus.NOT_SERVED
+    return isinstance(alert.roots[0].facts, HostFacts) or alert.summary.worse is not None
 
 
 def is_about_certificates(alert: ActiveAlert) -> bool:

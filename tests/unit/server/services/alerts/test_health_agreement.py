@@ -294,6 +294,9 @@ async def check_notifications(fleet: Fleet) -> None:
     assert all(name in text for name, level in problems.items() if level == "outage" or not fleet.is_ca_down)
     first_notified = min((format_rfc3339(alert.by) for alert in notified if alert.by), default=None)
     assert first_notified == min((alert["outage_at"] for alert in listed if alert["outage_at"]), default=None)
+    for alert in listed:
+        if alert["page"].startswith("/ui/host") and alert["outage_at"]:
+            assert alert["outage_confirmed"] == (alert["outage_at"] <= format_rfc3339(fleet.clock.at)), alert["title"]
     if listed:
         assert listed[0]["outage_at"] == (await fleet.read("/api/v1/status"))["outage"]["at"]
 
