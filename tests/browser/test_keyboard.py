@@ -60,6 +60,7 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: BrowserUser, fur
     expect(search).to_be_hidden()
     page.keyboard.press("/")
     page.keyboard.type("who did what")
+    expect(page.locator("#search-dialog #hits")).to_have_attribute("data-for", "who did what")
     audit = page.locator("#search-dialog").get_by_role("link", name="Audit log")
     expect(audit).to_be_visible()
     page.keyboard.press("ArrowDown")
