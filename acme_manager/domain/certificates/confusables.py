@@ -19,6 +19,8 @@ _INVISIBLE_CHARACTERS = dict.fromkeys(
 )
 """Characters that count as printable but are invisible: fillers, joiners and variation selectors."""
 
+_MAX_CORRECTED_CHARACTERS = 255  # enough for any domain; the time for a correction is quadratic in the length
+
 
 @functools.lru_cache(maxsize=32768)
 def normalize_confusable_name(name: str) -> str:
@@ -53,10 +55,12 @@ def group_confusable_names(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
 def suggest_typo_correction(text: str, valid_texts: Iterable[str]) -> str | None:
     """Return the valid text that differs from `text` by one or two wrong letters, or by two swapped letters.
 
-    Return None if there is none, or if `text` itself is valid.
+    Return None if there is none, if `text` itself is valid, or if `text` is too long for a typed name.
     """
+    if not 0 < len(text) <= _MAX_CORRECTED_CHARACTERS:
+        return None
     candidates = set(valid_texts)
-    if text in candidates or not text:
+    if text in candidates:
         return None
     for index in range(len(text) - 1):
         swapped = text[:index] + text[index + 1] + text[index] + text[index + 2 :]

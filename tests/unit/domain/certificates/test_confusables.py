@@ -49,6 +49,13 @@ def test_typo_of_one_or_two_letters_is_corrected(text: str, correction: str | No
     assert suggest_typo_correction(text, ["alice", "bob", "example.com", "example-shop.com"]) == correction
 
 
+@pytest.mark.parametrize(("length", "is_corrected"), [(255, True), (256, False), (2**20, False)])
+def test_overlong_text_gets_no_correction(length, is_corrected):
+    valid_text = "ab".ljust(length, "c")
+    correction = suggest_typo_correction("ba".ljust(length, "c"), [valid_text])
+    assert (correction == valid_text) is is_corrected
+
+
 @pytest.mark.parametrize("other", ["eve", "eve muller", "eve-müller", "eve.müller", "eve müller2", ""])
 def test_distinct_names_are_not_confusable(other: str) -> None:
     assert find_confusable_name(other, ["eve müller"]) is None
