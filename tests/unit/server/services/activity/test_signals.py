@@ -117,8 +117,13 @@ async def test_an_orderly_stop_ends_every_wait() -> None:
 
 
 async def test_members_and_issuers_are_polled_every_second(autojump_clock: MockClock) -> None:
+    async def keep_page_open() -> None:
+        while True:
+            await bench.signals.wait_for_changed_topics(bench.signals.next_sequence_number(), None, 15)
+
     with open_bench() as bench:
-        async with run_in_background(bench.signals.poll_cluster_and_issuers_forever):
+        async with run_in_background(bench.signals.poll_cluster_and_issuers_forever) as nursery:
+            nursery.start_soon(keep_page_open)
             await trio.sleep(3)
             since = bench.signals.next_sequence_number()
             assert await bench.changed_topics(0, None) == set()
