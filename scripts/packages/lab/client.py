@@ -9,13 +9,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPException, HTTPSConnection
 from itertools import count
 from typing import Any
 
 import msgspec
 
-from scripts.packages.lab.processes import require
+from scripts.packages.lab.processes import require, wait_until
 from scripts.packages.release import print_build_step
 from scripts.packages.system import Failed
 
@@ -27,6 +28,7 @@ _REQUEST_PAUSE_SECONDS = 0.3
 _HANDSHAKE_PAUSE_SECONDS = 1.0
 _TRAFFIC_AFTER_DISRUPTION_SECONDS = 5.0
 _REPLICATION_SECONDS = 3.0  # only the node that answered a write is certain to have its result at once
+_REPLICATION_TIMEOUT_SECONDS = 30.0
 
 
 class ApiClient:
@@ -57,6 +59,14 @@ class ApiClient:
     def read_certificate(self, domain: str) -> dict[str, Any]:
         """Return a certificate with its private key, which the node reads from storage."""
         return self._send("GET", f"/certificate/{ISSUER}/{domain}", self._token_header)
+
+    def wait_for_replication(self, domain: str) -> None:
+        """Wait until every host returns a certificate. Raises Failed after a timeout."""
+        for host in self._hosts:
+            host_client = ApiClient([host], self._api_key, self._port)
+            host_client.token = self.token
+            read = partial(host_client.read_certificate, domain)
+            wait_until(f"{host} has the certificate for {domain}", read, _REPLICATION_TIMEOUT_SECONDS)
 
     def set_labels(self, domain: str, labels: str) -> None:
         """Change a certificate's labels, which the leader writes to storage without contacting the CA."""
@@ -118,6 +128,7 @@ def require_no_failed_request(
     client: ApiClient, domain: str, pause_seconds: float = _REQUEST_PAUSE_SECONDS
 ) -> Iterator[None]:
     """Read and change a certificate continuously during the block. Raises Failed if a request or a write is lost."""
+    client.wait_for_replication(domain)
     stop = threading.Event()
     acknowledged_labels = []
 
