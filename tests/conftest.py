@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
 import os
 import random
@@ -35,6 +36,7 @@ _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _KILLED_PROCESS_EXIT_SECONDS = 10.0  # a killed process exits only when it gets the CPU
 _CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log line
 _MAX_YOUNG_OBJECTS_BETWEEN_TESTS = 2000
+_CLOCK_FIXTURES = frozenset({"autojump_clock", "mock_clock", "forward_clock"})
 _DESELECTED_LONG_CASES = pytest.StashKey[int]()
 
 # By default, pytest explains failed assertions only in test modules, and not in their helper modules.
@@ -203,15 +205,29 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
-    """Fail the collection of a test function whose cases are all marked `long`, because CI would never run it."""
+    """Fail the collection of a test function that would not run as intended."""
     collected = yield
-    cases = collected if isinstance(collected, list) else []
-    if cases and all(case.get_closest_marker("long") for case in cases):
+    if isinstance(collected, list) and collected:
+        _require_case_for_ci(name, collected)
+        _require_clock_as_argument(name, collected[0])
+    return collected
+
+
+def _require_case_for_ci(name: str, cases: list[pytest.Function]) -> None:
+    if all(case.get_closest_marker("long") for case in cases):
         raise pytest.Collector.CollectError(
             f"{name} would never run in CI, because all its cases are marked `long`. Remove the mark, or add a smaller "
             "case and mark only the larger cases: pytest.param(..., marks=pytest.mark.long)"
         )
-    return collected
+
+
+def _require_clock_as_argument(name: str, case: pytest.Function) -> None:
+    """Reject a clock that only a fixture or a marker requests, because pytest-trio silently ignores such a clock."""
+    clocks = _CLOCK_FIXTURES.intersection(case.fixturenames)
+    if clocks and clocks.isdisjoint(inspect.signature(case.function).parameters):
+        raise pytest.Collector.CollectError(
+            f"{name} would run on the real clock. Add `{min(clocks)}` to the arguments of the test function."
+        )
 
 
 @pytest.hookimpl(trylast=True)  # after `-k` and `-m`, so that only selected cases are counted

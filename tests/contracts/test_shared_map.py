@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import trio
-import trio.testing
+from trio.testing import MockClock
 
 from acme_manager.common.errors import NotFound
 from acme_manager.server.ring.node import Ring, open_ring
@@ -20,9 +20,7 @@ from tests.unit.server.services.harness import FixedClock
 
 
 @pytest.fixture(params=["alone", "ring"])
-async def node(
-    request: pytest.FixtureRequest, autojump_clock: trio.testing.MockClock
-) -> AsyncIterator[SingleNode | Ring]:
+async def node(request: pytest.FixtureRequest) -> AsyncIterator[SingleNode | Ring]:
     if request.param == "alone":
         yield SingleNode("n1")
         return
@@ -41,7 +39,7 @@ async def node(
             yield ring
 
 
-async def test_value_is_readable_until_removed(node: SingleNode | Ring) -> None:
+async def test_value_is_readable_until_removed(node: SingleNode | Ring, autojump_clock: MockClock) -> None:
     node.put("certificate/a", b"1")
     node.put("certificate/b", b"2")
     node.put("token/a", b"3")
@@ -55,7 +53,7 @@ async def test_value_is_readable_until_removed(node: SingleNode | Ring) -> None:
 
 
 async def test_watcher_receives_existing_entries_and_then_changes_synchronously(
-    node: SingleNode | Ring,
+    node: SingleNode | Ring, autojump_clock: MockClock
 ) -> None:
     changes: list[tuple[str, bytes | None]] = []
     node.put("certificate/a", b"1")
@@ -69,7 +67,7 @@ async def test_watcher_receives_existing_entries_and_then_changes_synchronously(
     assert len(changes) == 3
 
 
-async def test_put_all_behaves_like_separate_puts(node: SingleNode | Ring) -> None:
+async def test_put_all_behaves_like_separate_puts(node: SingleNode | Ring, autojump_clock: MockClock) -> None:
     changes: list[tuple[str, bytes | None]] = []
     node.put("certificate/a", b"1" * 1_000_000)
     with node.watch("certificate/", lambda key, value: changes.append((key, value))):
@@ -81,7 +79,7 @@ async def test_put_all_behaves_like_separate_puts(node: SingleNode | Ring) -> No
         assert not isinstance(node, Ring) or not find_orphaned_part_keys(node.replica.local_map.items())
 
 
-async def test_megabyte_value_appears_as_a_single_entry(node: SingleNode | Ring) -> None:
+async def test_megabyte_value_appears_as_a_single_entry(node: SingleNode | Ring, autojump_clock: MockClock) -> None:
     large = b"1" * 1_000_000
     larger = b"2" * 1_200_000
     changes: list[tuple[str, bytes | None]] = []
@@ -98,7 +96,9 @@ async def test_megabyte_value_appears_as_a_single_entry(node: SingleNode | Ring)
     assert list(node.items("certificate/")) == []
 
 
-async def test_leader_confirms_leadership_and_sees_its_own_writes(node: SingleNode | Ring) -> None:
+async def test_leader_confirms_leadership_and_sees_its_own_writes(
+    node: SingleNode | Ring, autojump_clock: MockClock
+) -> None:
     assert node.is_leader()
     assert node.get_leader_name() == node.name == "n1"
     await node.confirm_leadership()
@@ -108,6 +108,8 @@ async def test_leader_confirms_leadership_and_sees_its_own_writes(node: SingleNo
     assert [(member["name"], member["state"]) for member in node.describe_members()] == [("n1", "ACTIVE")]
 
 
-async def test_forgetting_an_unknown_member_raises_not_found(node: SingleNode | Ring) -> None:
+async def test_forgetting_an_unknown_member_raises_not_found(
+    node: SingleNode | Ring, autojump_clock: MockClock
+) -> None:
     with pytest.raises(NotFound):
         node.forget_member("n9")

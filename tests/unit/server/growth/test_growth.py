@@ -57,7 +57,7 @@ _SUMMARIZING_REQUESTS = (
 
 
 @pytest.fixture(autouse=True)
-def countable_work(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> None:
+def countable_work(monkeypatch: pytest.MonkeyPatch) -> None:
     async def drop_notification(*_arguments: object, **_options: object) -> None:
         raise Unavailable("this test sends no notifications")
 
@@ -193,7 +193,7 @@ def _drop_repeated_single_values(operations: Sequence[Operation]) -> list[Operat
     ],
 )
 @pytest.mark.usefixtures("reused_alert_count")  # the Overview page still collects the alerts
-async def test_work_is_linear_in_stored_data_and_in_every_parameter(max_bytes: int) -> None:
+async def test_work_is_linear_in_stored_data_and_in_every_parameter(max_bytes: int, autojump_clock: object) -> None:
     async with open_filled_node(_USUAL_RECORDS) as small, open_filled_node(_SCALE * _USUAL_RECORDS) as large:
         operations = [*await list_api_operations(small), *await list_ui_operations(small)]
         assert sum(len(operation.parameters) for operation in operations) > 500
@@ -222,7 +222,7 @@ async def test_work_is_linear_in_stored_data_and_in_every_parameter(max_bytes: i
 
 
 @pytest.mark.exhaustive
-async def test_long_loops_yield() -> None:
+async def test_long_loops_yield(autojump_clock: object) -> None:
     async with open_filled_node(300) as node:
         findings = []
         for action in (*_SUMMARIZING_REQUESTS, *node.workers):

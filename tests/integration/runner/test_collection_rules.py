@@ -1,4 +1,4 @@
-"""The rule that every test function runs in CI."""
+"""The rules that every test function runs in CI, and on the clock that the test requests."""
 
 from __future__ import annotations
 
@@ -54,3 +54,18 @@ def test_function_without_a_default_case_fails_collection(tmp_path):
     assert "test_small_and_large[1]" in output
     assert "test_small_and_large[9]" not in output
     assert "Add --long to run the selected cases that are marked `long`: 1" in output
+
+
+def test_clock_that_is_not_an_argument_of_the_test_fails_the_collection(tmp_path):
+    sources = {
+        "fixture": "@pytest.fixture\ndef node(autojump_clock): pass\nasync def test_through_fixture(node): pass",
+        "marker": "@pytest.mark.usefixtures('mock_clock')\nasync def test_through_marker(): pass",
+        "argument": "async def test_with_argument(autojump_clock): pass",
+    }
+    for name, source in sources.items():
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{source}\n")
+    status, output = wait_for_exit(start_pytest(tmp_path, "-p", "tests.conftest", "--collect-only"))
+    assert status == pytest.ExitCode.INTERRUPTED, output
+    rejected = {line.split()[0] for line in output.splitlines() if line.endswith("arguments of the test function.")}
+    assert rejected - {"ERROR"} == {"test_through_fixture", "test_through_marker"}  # the summary may repeat the errors
+    assert "test_with_argument" in output
