@@ -83,7 +83,7 @@ class WebServer:
         all_files = list(dict.fromkeys(file for _, files in sites for file in files))
         options = " ".join(f"crt {file}" for file in all_files)
         if snippets:
-            lines = "".join(f"{file} [alpn h2]\n" for file in all_files)
+            lines = "".join(f"{file}\n" for file in all_files)
             options = f"crt-list {self._write_snippet(all_files, lines)}"
         text = f"frontend web\n  mode http\n  timeout client 5s\n  bind {self.address} ssl {options}\n"
         text += "".join(f"  acl site hdr(host) {name}\n" for names, _ in sites for name in names)

@@ -23,6 +23,7 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
 from acme_manager.agent.setup.web_servers.routing import (
+    UNKNOWN_NAME,
     Address,
     Listener,
     choose_local_address,
@@ -68,6 +69,11 @@ class _Entry(msgspec.Struct, frozen=True, kw_only=True):
         return self.is_single_file and self.list_line is None
 
     @property
+    def list_options(self) -> Sequence[str]:
+        """The TLS options of the line in the list, with their brackets, such as `[verify required]`."""
+        return _CRT_LIST_OPTIONS.findall(" ".join(self.list_line.words)) if self.list_line else []
+
+    @property
     def names(self) -> Sequence[str]:
         """The names for which HAProxy selects the certificate, and with a leading `!`, the exceptions."""
         return self.filters or self.certificate.names
@@ -90,11 +96,15 @@ class _Bind:
         wildcards = self._entries_by_name.get(get_covering_wildcard(name), ())
         return [*self._entries_by_name.get(name, ()), *(entry for entry in wildcards if f"!{name}" not in entry.names)]
 
-    def select_certificates(self, name: str) -> Sequence[SiteCertificate]:
+    def select_entries(self, name: str) -> Sequence[_Entry]:
         """Select as HAProxy does: the first match of each key algorithm, or else the first certificate."""
         default = [] if "strict-sni" in self.site.block.words else self.entries[:1]
         entries = self.find_entries(name) or default
-        return list({entry.certificate.algorithm: entry.certificate for entry in reversed(entries)}.values())
+        return list({entry.certificate.algorithm: entry for entry in reversed(entries)}.values())
+
+    def select_certificates(self, name: str) -> Sequence[SiteCertificate]:
+        """Return the certificates that HAProxy serves for a name."""
+        return [entry.certificate for entry in self.select_entries(name)]
 
 
 def _read_lines(files: ConfigFiles, *section_names: str) -> Sequence[Directive]:
@@ -162,11 +172,34 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
             replacements += _add_certificate(files, bind, reviewed, new)
             previous += reviewed
     addresses = [address for bind in targets for address in bind.site.addresses if not address.proxy_protocol]
+    edits = _add_precedence_filters(build_file_edits({CONFIG: replacements}), new)
+    for before, after in zip(binds, _read_binds(PlannedConfigFiles(edits), new), strict=True):
+        _require_list_options_kept(before, after)
     return WebServerConfigChange(
-        edits=_add_precedence_filters(build_file_edits({CONFIG: replacements}), new),
+        edits=edits,
         check=choose_local_address([(address.host, address.port) for address in addresses]),
         previous=previous,
     )
+
+
+def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
+    """Raise WebServerRefused if clients could bypass a `crt-list` line with options after the change.
+
+    Options such as `verify required` apply only to the connections for which HAProxy selects that line.
+    """
+    for name in [*sorted(before.names | after.names), UNKNOWN_NAME]:
+        old_entries = before.select_entries(name)
+        old_selection = [(entry.certificate.path, entry.list_options) for entry in old_entries]
+        if all((entry.certificate.path, entry.list_options) in old_selection for entry in after.select_entries(name)):
+            continue
+        for entry in old_entries:
+            if entry.list_line and entry.list_options:
+                raise WebServerRefused(
+                    f"{name or 'names without a site'} would lose the options {' '.join(entry.list_options)}, which "
+                    f"{entry.list_line.path} sets for {entry.certificate.path}. To get only the certificate files, "
+                    "end the install command with `sudo sh -s -- -web-server=none`. Then add the certificate to that "
+                    "list with the options that its names need"
+                )
 
 
 def _add_tls_bind(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
@@ -236,7 +269,7 @@ def _add_precedence_filters(edits: Sequence[ConfigFileEdit], new: NewCertificate
             filters = _format_filters(entry, names)
             line = entry.list_line
             if line:
-                words = [line.words[0].partition("[")[0], *_CRT_LIST_OPTIONS.findall(" ".join(line.words)), filters]
+                words = [line.words[0].partition("[")[0], *entry.list_options, filters]
                 replacements[line.path].append(Replacement(line.start, line.end, " ".join(words)))
             else:
                 path = next(path for path in list_paths if not path.exists())

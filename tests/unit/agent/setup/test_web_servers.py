@@ -72,13 +72,44 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
         plan(haproxy, ["www.example.com"], [f"{new}.2"])
     )
     listed = tmp_path / "crt-list.txt"
-    listed.write_text(f"# ours\n{tmp_path}/both/{old.name} [alpn h2] www.example.com\n")
+    listed.write_text(f"# ours\n{tmp_path}/both/{old.name} www.example.com\n")
     config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
     assert not plan(haproxy, ["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
     assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
     config.write_text("backend a\n  server a 127.0.0.1:1\n")
     with pytest.raises(WebServerRefused, match="no `bind`"):
         plan(haproxy, ["www.example.com"], [str(old)])
+
+
+@pytest.mark.parametrize(
+    ("lines", "new_name", "affected_name"),
+    [
+        (["{www}", "{admin} {options} admin.example.com"], "admin.example.com", "admin.example.com"),
+        (["{www}", "{admin}{options}"], "admin.example.com", "admin.example.com"),
+        (["{www}", "{admin} {options} *.example.com"], "shop.example.com", "shop.example.com"),
+        (["{admin} {options}", "{www}"], "shop.example.com", "shop.example.com"),
+        (["{admin} {options}", "{www}"], "www.example.com", "names without a site"),
+        (["{www}", "{admin} {options}"], "www.example.com", None),
+        (["{www}", "{admin} {options}"], "shop.example.com", None),
+        (["{www}", "{new} {options}"], "admin.example.com", None),
+    ],
+)
+def test_haproxy_refuses_only_changes_that_bypass_the_options_of_a_list_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: list[str], new_name: str, affected_name: str | None
+) -> None:
+    config = tmp_path / "haproxy.cfg"
+    monkeypatch.setattr(haproxy, "CONFIG", config)
+    files = {label: pem(tmp_path, f"{label}.example.com")[0] for label in ("www", "admin")}
+    new_file = tmp_path / "new.pem"
+    list_file = tmp_path / "sites.list"
+    list_file.write_text("\n".join(lines).format(**files, new=new_file, options="[verify required ca-file /ca.pem]"))
+    config.write_text(f"frontend web\n  bind *:443 ssl crt-list {list_file}\n")
+    if affected_name:
+        with pytest.raises(WebServerRefused, match=rf"{affected_name} would lose the options \[verify required"):
+            plan(haproxy, [new_name], [str(new_file)])
+    else:
+        outcomes = plan(haproxy, [new_name], [str(new_file)]).outcomes
+        assert any(outcome.name == new_name and outcome.gets_file(new_file) for outcome in outcomes)
 
 
 def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_files(
