@@ -117,6 +117,9 @@ class TokenParams:
     - `duration`: the lifetime, such as `90d` or `1y2w3d4h5m`. Without it, the token never expires.
     - `renewable_for`: the period during which the token can renew itself, each time for `duration` (POST
       `/api/v1/token/self/renew`).
+    - `machine`: `agent` or `acme-client`, for the token of such a program. If POST omits `duration`, the token lasts as
+      long as its team allows. An agent rotates the secret. A new agent token that has only the scope `read` and no
+      `domains` can read no other certificates than its `installs`.
     - `domains`, `issuers`: patterns. The token can only access certificates whose issuer and names all match.
     - `installs`: certificates that the token can read, with their keys, but never change: each a name or
       `issuer/domain`. Access follows edits and renames. Without `domains`, the token can access nothing else.
@@ -143,8 +146,19 @@ class TokenParams:
     installs: tuple[str, ...] = _restriction_field(())
     purpose: str = ""
     renewable_for: str = ""  # like `duration`; empty: only an administrator can replace the token
+    machine: str = ""
     keep_secret: bool = False  # PUT only
     token_name: str = ""  # not `name`, which earlier releases ignored, so that scripts may send it with any value
+
+
+@attrs.frozen(kw_only=True)
+class ExtensionParams:
+    """The body of POST `/api/v1/token/{token_id}/extend`.
+
+    `duration` is required: the new lifetime from now, such as `1y`. With an empty value, the token never expires.
+    """
+
+    duration: str = ""
 
 
 @attrs.frozen(kw_only=True)

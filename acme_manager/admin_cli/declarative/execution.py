@@ -229,6 +229,8 @@ def _change_team(client: ApiClient, change: Change) -> None:
         client.delete(path, {"revoke_tokens": True})  # the plan has revoked all but tokens that were created since
         return
     body = build_request_body(TEAM, change.settings)
+    if not body["allow_lasting_tokens"]:  # older servers refuse the field, and newer servers clear it if it is omitted
+        del body["allow_lasting_tokens"]
     del body["owner"]
     client.put(path, body)
 
@@ -259,7 +261,7 @@ def _change_token(client: ApiClient, change: Change) -> None:
     changed = {key: change.settings[key] for key in keys if key != "renewable_for"}
     if changed:
         client.put("/token", {"id": token_id, "keep_secret": True, **build_request_body(TOKEN, changed)})
-    if "renewable_for" in change.changed_keys:
+    if "renewable_for" in change.changed_keys and not change.settings["machine"]:
         client.put(build_path("token", token_id, "renewal"), {"renewable_for": change.settings["renewable_for"]})
 
 

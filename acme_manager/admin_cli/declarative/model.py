@@ -147,6 +147,7 @@ TEAM = Kind(
         Field("max_certificates", ValueType.NUMBER, "The certificate quota. 0: no limit."),
         Field("max_orders_per_week", ValueType.NUMBER, "The weekly order limit. 0: no limit."),
         Field("max_token_days", ValueType.NUMBER, "The maximum lifetime of new tokens, with renewals. 0: no limit."),
+        Field("allow_lasting_tokens", ValueType.BOOLEAN, "Lets members create machine tokens that never expire."),
         Field("protected_names", ValueType.LIST, "Patterns of names for which other owners need this team's approval."),
         Field(
             "approved_names",
@@ -199,6 +200,12 @@ TOKEN = Kind(
             "The period in which the token can renew itself, such as 1y.",
             response_name="renewal_period",
             schema=_DURATION,
+        ),
+        Field(
+            "machine",
+            ValueType.TEXT,
+            "Makes the token a machine token: agent, which rotates the secret, or acme-client.",
+            schema={"enum": ["", "agent", "acme-client"]},
         ),
         Field("rate_limit_window", ValueType.TEXT, "Overrides the period of the order rate limit, such as 1h."),
         Field("rate_limit_max_requests", ValueType.NUMBER, "Overrides the number of orders in that period."),

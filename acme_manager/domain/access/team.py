@@ -25,6 +25,7 @@ class TeamSettings:
     most_certificates: int = 0  # the certificate quota
     orders_a_week: int = 0  # the weekly order limit
     max_token_days: int = 0  # how long a new token may be valid, including renewals by its holder
+    allow_lasting_tokens: bool = False  # whether members may create machine tokens that never expire
     groups: tuple[str, ...] = ()
     contact: str = ""  # shown to people who need this team's approval
     guards: tuple[str, ...] = ()  # patterns

@@ -68,6 +68,13 @@ COMBINABLE_SCOPES = (*FULL_ACCESS_SCOPES, Scope.REPORT)
 """The scopes that one token can have together, and that people can have."""
 
 
+class MachineKind(enum.StrEnum):
+    """The kind of program that a machine token was created for. By default, a machine token does not expire."""
+
+    AGENT = "agent"  # rotates its secret (agent_secret.py)
+    ACME_CLIENT = "acme-client"
+
+
 @attrs.frozen(kw_only=True)
 class TokenRenewalState:
     """The state with which a token's holder renews its secret, for as long as an administrator allows.
@@ -76,7 +83,7 @@ class TokenRenewalState:
     next secret, however often they ask, and each secret stays valid until its own expiry. A secret is replaced only in
     the second half of its lifetime, so at most two are valid at a time.
 
-    Times have the format of `Token.expires`; empty means not set.
+    Times have the format of `Token.expires`; empty means not set. An agent token has no `until` and no `period`.
     """
 
     until: str  # the end of the renewal period, and the latest expiry
@@ -145,6 +152,7 @@ class Token:
     created_by: str = ""
     token_name: str = ""  # unique among the tokens of the owner
     stored_provenance: TokenProvenance | None = None
+    machine: str = ""  # a MachineKind; empty for an ordinary API token
 
     @property
     def provenance(self) -> TokenProvenance:
@@ -395,7 +403,9 @@ def _get_secret_expiry(token: Token, secret_hash: str) -> str:
     renewal = token.renewal
     if renewal is None or secret_hash == (renewal.hash or token.token_hash):
         return token.expires
-    return renewal.earlier_expires if secret_hash == renewal.earlier_hash else ""
+    if secret_hash != renewal.earlier_hash:
+        return ""
+    return min(renewal.earlier_expires, token.expires, key=parse_token_expiry)
 
 
 def has_token_expired(token: Token, now: datetime) -> bool:
@@ -505,7 +515,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
     values: dict[str, Any] = {
         name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose", "token_name")
     }
-    values["created_by"] = str(record.get("created_by") or "")
+    values |= {name: str(record.get(name) or "") for name in ("created_by", "machine")}
     values |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
     values |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
     return Token(
@@ -535,6 +545,14 @@ def set_token_renewal_period(token: Token, until: datetime | None, period: str =
         )
     renewal = renewal or TokenRenewalState(until="", key=generate_token_secret())
     return attrs.evolve(token, renewal=attrs.evolve(renewal, until=format_go_time(until), period=period))
+
+
+def set_machine_kind(token: Token, machine: str) -> Token:
+    """Return an unexpired token as a machine token, or as an ordinary token (empty). Its final expiry stays."""
+    if machine and token.renewal and token.renewal.until:
+        expires = max(token.expires, token.renewal.until, key=parse_token_expiry)
+        token = attrs.evolve(set_token_renewal_period(token, None), expires=expires)
+    return attrs.evolve(token, machine=machine)
 
 
 def copy_token_validity(token: Token, old_token: Token) -> Token:
@@ -581,18 +599,29 @@ def estimate_renewal_period(token: Token) -> str:
     return ""
 
 
+def is_previous_secret(token: Token, secret: str) -> bool:
+    """Return True if a valid secret has a successor, because another holder has renewed or a response was lost."""
+    return (
+        token.renewal is not None and bool(token.renewal.hash) and not secret_matches_hash(secret, token.renewal.hash)
+    )
+
+
+def derive_next_secret(renewal: TokenRenewalState, secret: str) -> str:
+    """Return a secret's successor, which can't be derived without both the renewal key and the secret."""
+    return encode_base64url(hmac.new(renewal.key.encode(), secret.encode(), hashlib.sha256).digest())
+
+
 def is_token_renewal_due(token: Token, secret: str, now: datetime) -> bool:
     """Return True if the holder of this valid secret should renew the token now."""
     renewal = token.renewal
-    if renewal is None or token.expires == NEVER_EXPIRES:
-        return False
-    # Another holder has renewed, or a response was lost.
-    if renewal.hash and not secret_matches_hash(secret, renewal.hash):
+    if is_previous_secret(token, secret):
         return True
-    if not renewal.until or (renewal.earlier_expires and parse_go_time(renewal.earlier_expires) > now):
+    if renewal is None or not renewal.until or token.expires == NEVER_EXPIRES:
         return False
     end = parse_go_time(token.expires)
-    return end < parse_go_time(renewal.until) and now >= end - (end - estimate_secret_creation_time(token, end)) / 2
+    if now < parse_token_expiry(renewal.earlier_expires) < end:
+        return False
+    return end < parse_go_time(renewal.until) and end - now <= parse_token_lifetime(token) / 2
 
 
 def renew_token_if_due(token: Token, secret: str, now: datetime) -> tuple[Token, str]:
@@ -603,9 +632,8 @@ def renew_token_if_due(token: Token, secret: str, now: datetime) -> tuple[Token,
     renewal = token.renewal
     if renewal is None or not is_token_renewal_due(token, secret, now):
         return token, secret
-    # The next secret can't be derived without both the renewal key and the current secret.
-    next_secret = encode_base64url(hmac.new(renewal.key.encode(), secret.encode(), hashlib.sha256).digest())
-    if renewal.hash and not secret_matches_hash(secret, renewal.hash):
+    next_secret = derive_next_secret(renewal, secret)
+    if is_previous_secret(token, secret):
         return token, next_secret
     end = min(now + parse_token_lifetime(token), parse_go_time(renewal.until))
     next_renewal = attrs.evolve(

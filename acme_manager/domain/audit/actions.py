@@ -106,6 +106,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "token.allow_renewal": AuditActionDescription(
         "Changed the renewal period of a token", _TOKEN, "the changed fields"
     ),
+    "token.extend": AuditActionDescription("Extended a token", _TOKEN, "the old and the new expiry date"),
     "token.revoke": AuditActionDescription("Revoked a token", _TOKEN, "the token's owner and name"),
     "token.hand_over": AuditActionDescription("Handed over a token", _TOKEN, _OFFBOARDING),
     "token.expire": AuditActionDescription("Removed an expired token", _TOKEN),

@@ -12,6 +12,7 @@ _GROUPS_BY_COMMAND_GROUP = {
     "dns": ("dns_credentials",),
 }
 _ACTIONS_BY_COMMAND = {
+    "acme_client.add": ("token.create",),
     "acme_client.deny": ("acme_account.refuse",),
     "acme_client.eab": ("token.acme_key",),
     "alert.close": ("problem.end",),

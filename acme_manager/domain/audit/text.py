@@ -47,6 +47,7 @@ _INFINITIVES: Mapping[str, str] = {
     "Edited": "edit",
     "Ended": "end",
     "Exported": "export",
+    "Extended": "extend",
     "Enrolled": "enroll",
     "Finalized": "finalize",
     "Handed": "hand",

@@ -107,6 +107,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 30 | the fence record has the leader's lease (`lease_ms`); older nodes would elect another leader too early |
 | 31 | tokens can have the scope `view`; older nodes can't read such tokens, and refuse them |
 | 31 | stored receivers can be `paused`; older nodes would notify them, and older leaders would drop the field |
+| 32 | tokens can belong to a `machine`; older leaders would drop the field, and stop rotating an agent's secret |
+| 32 | teams can have `allow_lasting_tokens`; older leaders would ignore and drop the field |
 """
 
 from __future__ import annotations
@@ -185,7 +187,8 @@ LEADER_LEASE = 30
 ACCESS_INDEX = 30
 VIEW_SCOPE = 31
 RECEIVER_PAUSE = 31
-NEWEST = 31
+MACHINE_TOKENS = 32
+NEWEST = 32
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

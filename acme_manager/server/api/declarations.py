@@ -53,6 +53,7 @@ class TeamDeclaration:
     max_certificates: int = 0
     max_orders_per_week: int = 0
     max_token_days: int = 0
+    allow_lasting_tokens: bool = False
     protected_names: tuple[str, ...] = ()
     approved_names: tuple[str, ...] = ()
 

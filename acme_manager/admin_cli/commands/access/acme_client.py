@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
-from acme_manager.admin_cli.client import ApiClient, build_path
+from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Base64IdArgument, Group
-from acme_manager.admin_cli.commands.access.token import find_token
+from acme_manager.admin_cli.commands.access.token import (
+    encode_duration,
+    find_token,
+    require_support_for_machine_tokens,
+    warn_about_unknown_issuers,
+)
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
     require_listed,
 )
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.output import Columns, print_fields, print_json
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.object_names import split_owner
+from acme_manager.admin_cli.options import list_option, omit_unset
+from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_note
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_relative_time
+from acme_manager.admin_cli.text import format_relative_time, format_time
 
 group = Group(
     "acme-client",
@@ -24,7 +33,7 @@ group = Group(
     If an account starts with '-', put '--' before the account, and all options before '--'.
     """,
     examples="""
-    acme-manager acme-client eab shop-ci
+    acme-manager acme-client add shop --domain shop.example.com
     acme-manager acme-client pending
     """,
 )
@@ -41,6 +50,41 @@ def _select_token(session: Session, reference: str | None) -> tuple[ApiClient, s
     return session.token_client, "self"
 
 
+@group.command("add", examples="acme-manager acme-client add shop --domain shop.example.com")
+@click.argument("name")
+@click.option("--owner", metavar="OWNER", help="Needed only if the server has several owners.")
+@list_option("--domain", "domains", required=True, metavar="PATTERN", help="Allow these names.")
+@list_option("--issuer", "issuers", metavar="ISSUER", help="Allow only these issuers. A private CA must be listed.")
+@click.option("--duration", metavar="DURATION", help="End the access after this time, such as 1y.")
+@click.pass_obj
+def add_client(session: Session, /, name: str, owner: str | None, duration: str | None, **restrictions: Any) -> None:
+    """Create the token NAME for an ACME client, and print its External Account Binding (EAB) credentials.
+
+    The token lasts until it is revoked, or as long as its team allows.
+    """
+    client = session.admin_client
+    owner, name = split_owner(name, owner)
+    body = omit_unset({"username": owner, "token_name": name, **restrictions})
+    if duration is not None:
+        body["duration"] = encode_duration(duration)
+    require_support_for_machine_tokens(client)
+    token = client.post("/token", {**body, "scope": ["create"], "machine": "acme-client"})
+    warn_about_unknown_issuers(token)
+    try:
+        credentials = client.post(build_path("token", token["id"], "acme-key"))
+        if not credentials["directories"]:
+            raise InvalidInput(
+                "the ACME client could not use any issuer, so no token was created",
+                "Name an issuer with --issuer. Run 'acme-manager issuer list' to see the issuers.",
+            )
+    except CliError:
+        client.delete(build_path("token", token["id"]))  # so that the command can be repeated with the same name
+        raise
+    if not session.json:
+        print_note(f"Created the token {name}. Expires: {format_time(token['expires'])}.")
+    _print_eab_credentials(session, credentials)
+
+
 @group.command("eab", examples="acme-manager acme-client eab shop-ci")
 @_token_argument
 @click.pass_obj
@@ -51,7 +95,10 @@ def show_eab_credentials(session: Session, token: str | None) -> None:
     a list of domains.
     """
     client, token_id = _select_token(session, token)
-    credentials = client.post(build_path("token", token_id, "acme-key"))
+    _print_eab_credentials(session, client.post(build_path("token", token_id, "acme-key")))
+
+
+def _print_eab_credentials(session: Session, credentials: JsonObject) -> None:
     if session.json:
         print_json(credentials)
         return

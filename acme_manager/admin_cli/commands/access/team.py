@@ -34,6 +34,7 @@ _EMPTY_SETTINGS: JsonObject = {
     "max_certificates": 0,
     "max_orders_per_week": 0,
     "max_token_days": 0,
+    "allow_lasting_tokens": False,
 }
 _COLUMNS: Columns = {
     "Team": "owner",
@@ -72,6 +73,12 @@ _setting_options = combine_options(
     click.option("--max-certificates", type=_LIMIT, metavar="N", help="The certificate quota."),
     click.option("--max-orders-per-week", type=_LIMIT, metavar="N", help="The weekly order limit."),
     click.option("--max-token-days", type=DAYS, help="The maximum lifetime of new tokens."),
+    click.option(
+        "--allow-lasting-tokens",
+        is_flag=True,
+        default=None,
+        help="Let members create machine tokens that never expire.",
+    ),
 )
 
 
@@ -100,6 +107,7 @@ def _print_team(team: JsonObject) -> None:
     if team["max_orders_per_week"]:
         usage = _format_usage(team["ordered_this_week"], team["max_orders_per_week"])
         weekly_orders = f"{usage} (renewals don't count)"
+    allows_lasting_tokens = team.get("allow_lasting_tokens") and not team["max_token_days"]
     print_fields(
         [
             ("Team", team["owner"]),
@@ -112,6 +120,7 @@ def _print_team(team: JsonObject) -> None:
             ("Certificates", _format_usage(team["certificates"], team["max_certificates"])),
             ("Orders this week", weekly_orders),
             ("Token lifetime", f"at most {team['max_token_days']} days" if team["max_token_days"] else None),
+            ("Lasting tokens", "allowed for machines" if allows_lasting_tokens else None),
         ]
     )
 
@@ -174,7 +183,7 @@ def update_team(session: Session, /, name: str, inherit: bool, clear: tuple[str,
     if inherit:
         descriptions.append("Inherits from all deleted teams with this name")
     confirm_update(session, f"Update the team '{name}'", yes=True, objects=descriptions, impacts=())
-    body = {field: team[field] for field in _EMPTY_SETTINGS} | changes  # PUT clears some omitted fields
+    body = {field: team[field] for field in _EMPTY_SETTINGS if field in team} | changes  # PUT clears omitted fields
     client.request("PUT", path, query={"inherit": True} if inherit else None, body=body)
     session.print_result(client.get(path), f"Updated the team '{name}'.")
 

@@ -19,6 +19,7 @@ from acme_manager.admin_cli.confirmation import (
     confirm_update,
     confirmation_options,
     describe_changes,
+    dry_run_option,
     request_impacts,
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
@@ -32,6 +33,8 @@ from acme_manager.admin_cli.text import format_relative_time, format_time, forma
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS
 
 _NEVER = "never"
+_DEFAULT_DURATION = "90d"
+_REQUESTING_AGENT_SCOPES = ["create", "read", "update", "delete"]
 _RIGHTS_FIELDS = ("scope", "domains", "issuers")
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SCOPE_HELP = " ".join(f"{scope}: {description}." for scope, description in SCOPE_DESCRIPTIONS.items())
@@ -39,6 +42,7 @@ _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
     "domains": {"domains": []},
     "installs": {"installs": []},
     "issuers": {"issuers": []},
+    "machine": {"machine": ""},
     "name": {"token_name": ""},
     "purpose": {"purpose": ""},
     "rate-limit": {"rate_limit_window": "", "rate_limit_max_requests": 0},
@@ -54,7 +58,7 @@ _COLUMNS: Columns = {
 
 group = Group(
     "token",
-    help="""Create, rotate and revoke API tokens.
+    help="""Create, rotate, extend and revoke API tokens.
 
     TOKEN is a token's name or ID, and never its secret. These commands need an admin API key.
     """,
@@ -80,6 +84,9 @@ _setting_options = combine_options(
         "--install", "installs", metavar="ID", help="Let the token read this certificate, but never change it."
     ),
     click.option("--purpose", metavar="TEXT", help="A description, which the audit log shows."),
+    click.option(
+        "--agent", "machine", flag_value="agent", default=None, help="For one host's agent, which rotates the secret."
+    ),
     click.option("--renewable-for", metavar="DURATION", help="Let the token renew itself for this long, such as 1y."),
     click.option("--rate-limit-window", metavar="DURATION", help="Override the window of the order rate limit."),
     click.option("--rate-limit-max-requests", type=click.IntRange(min=1), metavar="N", help="Orders per window."),
@@ -148,7 +155,18 @@ def _require_support_for_installs(client: ApiClient) -> None:
         raise
 
 
-def _encode_duration(duration: str) -> str:
+def require_support_for_machine_tokens(client: ApiClient) -> None:
+    """Raise ApiError if the server would ignore `machine`, and so grant too much. Its declaration check is strict."""
+    try:
+        client.post("/declarations/check", {"tokens": [{"machine": "agent"}]})
+    except ApiError as error:
+        if error.status in {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND}:
+            error.advice = "This server doesn't support machine tokens. Upgrade the server."
+        raise
+
+
+def encode_duration(duration: str) -> str:
+    """Return the API's value for the option --duration. Raises InvalidInput."""
     if not duration.strip():
         raise InvalidInput("--duration is empty", f"Give a lifetime such as 90d, or '{_NEVER}'.")
     return "" if duration.lower() == _NEVER else duration
@@ -204,6 +222,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Name", token.get("token_name")),
             ("Owner", format_owner(token["username"])),
             ("Purpose", token.get("purpose")),
+            ("Machine", token.get("machine")),
             ("Scope", token.get("scope")),
             ("Domains", token.get("domains", "none" if token.get("certificates") else "any")),
             ("Issuers", token.get("issuers", "any that is not restricted")),
@@ -224,34 +243,59 @@ def show_token(session: Session, reference: str | None) -> None:
     "create",
     examples="""
     acme-manager token create shop-ci --scope create,read,update --domain '*.shop.example.com'
-    acme-manager token create --scope create,read --issuer private-client -o worker.token
-    acme-manager token create --scope read --install wildcard
+    # For an agent that requests a certificate, installs a certificate, or only maintains trust files
+    acme-manager token create worker --agent --issuer private-client --domain worker -o worker.token
+    acme-manager token create web-1 --agent --install wildcard
+    acme-manager token create proxy --agent
     # Read-only, without private keys
     acme-manager token create dashboard --scope view --duration 30d
     """,
 )
 @click.argument("name", required=False)
 @click.option("--owner", "username", metavar="OWNER", help="Needed only if the server has several owners.")
-@list_option("--scope", required=True, metavar="SCOPE", help=_SCOPE_HELP)
-@click.option("--duration", default="90d", show_default=True, metavar="DURATION", help="The lifetime, or 'never'.")
+@list_option("--scope", metavar="SCOPE", help=f"Required without --agent. {_SCOPE_HELP}")
+@click.option("--duration", metavar="DURATION", help="The lifetime, or 'never'. Default: 90d, but never with --agent.")
 @_setting_options
 @_secret_output_option
 @click.pass_obj
-def create_token(session: Session, /, name: str | None, duration: str, output: str, **settings: Any) -> None:
-    """Create an API token, and print its secret once."""
+def create_token(session: Session, /, name: str | None, duration: str | None, output: str, **settings: Any) -> None:
+    """Create an API token, and print its secret once.
+
+    An agent token lasts until it is revoked, or as long as its team allows. The token can request certificates for the
+    names in --domain, and install the certificates in --install. Without these options, the token gets no certificates.
+    """
+    if not settings["machine"]:
+        if not settings["scope"]:
+            raise click.UsageError("Missing option '--scope'. For the token of an agent, use --agent instead.")
+        duration = _DEFAULT_DURATION if duration is None else duration
+    elif not settings["scope"]:
+        settings["scope"] = _REQUESTING_AGENT_SCOPES if settings["domains"] else ["read"]
     if name is not None:
         if settings["token_name"] not in {None, name}:
             raise click.UsageError("give either NAME or --name")
         settings["token_name"] = name
     if settings["token_name"]:
         settings["username"], settings["token_name"] = split_owner(settings["token_name"], settings["username"])
-    body = {**omit_unset(settings), "duration": _encode_duration(duration)}
+    body = omit_unset(settings)
+    if duration is not None:
+        body["duration"] = encode_duration(duration)
+    if "machine" in body:
+        require_support_for_machine_tokens(session.admin_client)
     if "installs" in body:
         _require_support_for_installs(session.admin_client)
     _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
-    if set(body["scope"]) == {"read"} and "installs" not in body and not session.json:
-        print_note(f"Permissions: {_describe_scopes(body)} For a token without private keys, use --scope view.")
-    if set(body["scope"]) == {"view"} and not session.json:
+    if not session.json:
+        _print_usage_note(body)
+
+
+def _print_usage_note(body: JsonObject) -> None:
+    """Say what a new token can do, if its settings suggest something else."""
+    if set(body["scope"]) == {"read"} and "installs" not in body:
+        if "machine" in body and "domains" not in body:
+            print_note("The token can only maintain trust files. For certificates, use --domain or --install.")
+        else:
+            print_note(f"Permissions: {_describe_scopes(body)} For a token without private keys, use --scope view.")
+    if set(body["scope"]) == {"view"}:
         print_note("Send the header 'Authorization: Bearer SECRET', for example with GET /api/v1/certificates.")
 
 
@@ -277,9 +321,7 @@ def rotate_token(
     if duration is None:
         send = partial(client.request, "POST", build_path("token", token["id"], "rotate"))
     else:
-        send = partial(
-            client.request, "PUT", "/token", body={"id": token["id"], "duration": _encode_duration(duration)}
-        )
+        send = partial(client.request, "PUT", "/token", body={"id": token["id"], "duration": encode_duration(duration)})
     _print_acme_accounts(client, token, are_ending=end_acme_accounts)
     confirm_action(
         session,
@@ -310,7 +352,8 @@ def _print_acme_accounts(client: ApiClient, token: JsonObject, *, are_ending: bo
     print_note(f"ACME accounts of this token: {len(accounts)}, registered by {', '.join(creators)}. {outcome}")
 
 
-def _warn_about_unknown_issuers(token: JsonObject) -> None:
+def warn_about_unknown_issuers(token: JsonObject) -> None:
+    """Print a warning if a new or changed token lists an issuer that the server does not have."""
     if token.get("unknown_issuers"):
         print_note(
             f"Warning: the server has no issuer that matches {', '.join(token['unknown_issuers'])}. "
@@ -333,7 +376,7 @@ def _issue_secret(
                 error.advice = f"The new secret is lost. To get another, run: acme-manager token rotate {token['id']}"
                 raise
     token.pop("tokenHash", None)
-    _warn_about_unknown_issuers(token)
+    warn_about_unknown_issuers(token)
     if session.json:
         print_json(token)
         return
@@ -372,9 +415,13 @@ def update_token(
     changes.update(omit_unset(settings))
     if not changes and renewable_for is None and not restrict_reading:
         raise InvalidInput("no change was given", "Run 'acme-manager token update --help' to see the settings.")
+    if changes.get("machine") and renewable_for is not None:
+        raise click.UsageError("give either --agent or --renewable-for")
     token = find_token(client, reference)
     other_changes = omit_unset({"renewable_for": renewable_for, "limits_reading": restrict_reading or None})
     rights = {field: {**token, **changes}.get(field) or [] for field in _RIGHTS_FIELDS}
+    if "machine" in changes:
+        require_support_for_machine_tokens(client)
     if "installs" in changes:
         _require_support_for_installs(client)
         rights["installs"] = changes["installs"]
@@ -384,12 +431,35 @@ def update_token(
     differences = describe_changes(token, {**changes, **other_changes})
     confirm_update(session, f"Update {_describe_token(token)}", yes=yes, objects=differences, impacts=impacts)
     if changes:
-        _warn_about_unknown_issuers(client.put("/token", {**changes, "id": token["id"], "keep_secret": True}))
+        warn_about_unknown_issuers(client.put("/token", {**changes, "id": token["id"], "keep_secret": True}))
     if renewable_for is not None:
         client.put(build_path("token", token["id"], "renewal"), {"renewable_for": renewable_for})
     if restrict_reading:
         client.post(build_path("token", token["id"], "restrict-reading"))
     session.print_result(find_token(client, token["id"]), f"Updated {_describe_token(token)}.")
+
+
+@group.command(
+    "extend",
+    examples="""
+    acme-manager token extend shop-ci --duration 90d
+    acme-manager token extend certbot --duration never
+    """,
+)
+@_token_argument
+@click.option("--duration", required=True, metavar="DURATION", help="The new lifetime from now, or 'never'.")
+@dry_run_option
+@click.pass_obj
+def extend_token(session: Session, reference: str, duration: str) -> None:
+    """Give a token a later end date, also after the token has expired. Its secret stays the same."""
+    client = session.admin_client
+    body = {"duration": encode_duration(duration)}
+    token = find_token(client, reference)
+    new_end = f"{duration} from now" if body["duration"] else _NEVER
+    confirm_update(session, f"Extend {_describe_token(token)}", yes=True, objects=[f"Expires: {new_end}"], impacts=())
+    client.post(build_path("token", token["id"], "extend"), body)
+    token = find_token(client, token["id"])
+    session.print_result(token, f"Extended {_describe_token(token)}. Expires: {format_time(token['expires'])}.")
 
 
 @group.command("review", examples="acme-manager token review shop-ci")

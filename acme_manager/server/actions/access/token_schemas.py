@@ -27,6 +27,7 @@ class TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     limits_reading: bool = False
     purpose: str = ""
     token_name: str = ""
+    machine: str = ""
     renewal_period: str = ""  # not `renewable_for`: scripts send a response back with PUT, which would then apply it
     renewable_until: str = ""
     created_by: str = ""
@@ -44,6 +45,7 @@ class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
     - `installs`: the certificates that the token was given as `installs`, by their IDs at that time.
     - `has_read_only_bindings`: true if the token was given `installs`. Its `domains` then grant further certificates.
     - `token_name`: the name, which is unique among the owner's tokens.
+    - `machine`: `agent` or `acme-client` for a machine token.
     - `renewal_period`: the `renewable_for` that the token was given.
     - `renewable_until`: until when the token can renew itself.
     - `lookalikes`: other owners whose names differ only in spaces, case or Unicode normalization.

@@ -112,6 +112,17 @@ def audit_token_change(token: Token, old_token: Token | None = None) -> None:
         audit_ended_acme_accounts(token, old_token)
 
 
+async def extend_token_with_audit(token_id: str, duration: str) -> Token:
+    """Extend a token, and record both dates in the audit log. Raises the errors of `Tokens.extend_token`."""
+    tokens = current_services().access.tokens
+    old_token = tokens.get_token(token_id)
+    request = current_request()
+    request.set_audit_subject(old_token)
+    token = await tokens.extend_token(token_id, duration)
+    request.audit_detail = describe_field_changes({"expires": old_token.expires}, {"expires": token.expires})
+    return token
+
+
 def audit_ended_acme_accounts(token: Token, old_token: Token) -> None:
     """Add to the request's audit entry that a token's ACME accounts were ended, if they were."""
     if token.provenance.account_generation != old_token.provenance.account_generation:

@@ -43,6 +43,7 @@ class TeamResponse(msgspec.Struct, frozen=True, kw_only=True):
     max_certificates: int
     max_orders_per_week: int
     max_token_days: int
+    allow_lasting_tokens: bool
     protected_names: list[str]
     approved_names: list[str]
     certificates: int
@@ -62,6 +63,7 @@ class TeamParams(TeamSettings):
     - `protected_names`: names for which other owners need this team's approval.
     - `approved_names`: names for which this team needs no approval from other teams.
     - `max_token_days`: the maximum lifetime of new tokens, including renewals.
+    - `allow_lasting_tokens`: members may create machine tokens that never expire, unless `max_token_days` is set.
     """
 
     max_certificates: int = 0
@@ -116,7 +118,7 @@ async def change_team(owner: str) -> Response:
     """Create a team, or change its settings.
 
     Omitted limits and an omitted `protected_names` keep their values; send `[]` or `0` to remove them. `groups`,
-    `approved_names` and `contact` are cleared if they are omitted.
+    `approved_names`, `allow_lasting_tokens` and `contact` are cleared if they are omitted.
 
     If other groups would get what a deleted team with this name has left, the response is 409 unless `inherit` is set.
     """

@@ -12,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import EditConflict, Unavailable
+from acme_manager.common.errors import EditConflict, InvalidRequest, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.request_bodies import RenewalParams, TokenParams
+from acme_manager.domain.request_bodies import ExtensionParams, RenewalParams, TokenParams
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.actions.access.owners import require_default_owner
 from acme_manager.server.actions.access.token_schemas import (
@@ -31,6 +31,7 @@ from acme_manager.server.actions.access.tokens import (
     add_token_owner_to_audit_entry,
     audit_ended_acme_accounts,
     audit_token_change,
+    extend_token_with_audit,
     filter_tokens_by_creator,
     list_unknown_issuers,
     token_matches_search,
@@ -106,6 +107,7 @@ class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_de
     installs: list[str] = []
     renewable_until: str = ""
     token_name: str = ""
+    machine: str = ""
     unknown_issuers: list[str] = []
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
 
@@ -141,7 +143,7 @@ def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHan
 
     @functools.wraps(handler)
     async def handle_if_supported() -> Response:
-        if not current_services().access.tokens.cluster_supports_format(formats.TOKEN_INSTALLS):
+        if not current_services().access.tokens.cluster_supports_format(formats.MACHINE_TOKENS):
             require_api_key()
             params = await read_json_body(TokenParams)
             await current_services().access.tokens.wait_for_field_support(
@@ -149,6 +151,7 @@ def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHan
                 renewal=bool(params.renewable_for),
                 name=bool(params.token_name),
                 installs=bool(params.installs),
+                machine=bool(params.machine),
             )
         return await handler()
 
@@ -166,11 +169,14 @@ async def create_token() -> Response:
     retrieved again.
     """
     params = await read_json_body(TokenParams)
-    if "username" not in await read_sent_field_names():  # an empty value may be a script's unset variable
+    sent_fields = await read_sent_field_names()
+    if "username" not in sent_fields:  # an empty value may be a script's unset variable
         params = attrs.evolve(params, username=params.username or require_default_owner("username"))
-    token, bearer = await current_services().access.tokens.create_token(
-        params, origin=current_request().administrator_origin
-    )
+    tokens = current_services().access.tokens
+    origin = current_request().administrator_origin
+    if params.machine and "duration" not in sent_fields:
+        params = tokens.apply_machine_lifetime(params, origin)
+    token, bearer = await tokens.create_token(params, origin=origin)
     audit_token_change(token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer), 201), token)
 
@@ -324,6 +330,9 @@ async def renew_token() -> Response:
     If less than half of the token's lifetime has passed, or the token is not renewable, nothing is renewed and the
     response contains the current token. When a renewal is due, API responses have the header `Token-Renewal: due`. No
     scope is required.
+
+    An agent token keeps its end date, and gets a new secret every 45 days. A second request with the new secret is then
+    due, which confirms that secret. The old secret ends 45 days after the confirmation.
     """
     request = current_request()
     require_any_token()
@@ -343,7 +352,8 @@ async def allow_renewal(token_id: str) -> Response:
     """Allow an API token to renew itself.
 
     The token can be renewed for the period `renewable_for`, counted from now. Its secret and its current expiry date
-    stay the same.
+    stay the same. A machine token instead expires at the end of the period. With an empty period, an agent token
+    becomes an ordinary token that expires within 90 days.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
     params = await read_json_body(RenewalParams, strict=True)
@@ -351,6 +361,22 @@ async def allow_renewal(token_id: str) -> Response:
     token = await current_services().access.tokens.set_renewal_period(token_id, params.renewable_for)
     audit_token_change(token, old_token)
     return json_response(token_to_api_json(token))
+
+
+@routes.post("/<token_id>/extend")
+@runs_on_leader("token.extend")
+@describe_admin_route({200: TokenResponse}, body=ExtensionParams, problems=(*WRITE_PROBLEMS, 404, 409, 500))
+async def extend_token(token_id: str) -> Response:
+    """Extend an API token, and keep its secret.
+
+    Also works for an expired token, whose hosts and ACME accounts then continue. Secrets that were replaced stay
+    invalid. The maximum token lifetime of the owner's team applies.
+    """
+    current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
+    params = await read_json_body(ExtensionParams, strict=True)
+    if "duration" not in await read_sent_field_names():
+        raise InvalidRequest("missing 'duration' parameter: send a lifetime such as 1y, or '' for no end", "duration")
+    return json_response(token_to_api_json(await extend_token_with_audit(token_id, params.duration)))
 
 
 @routes.post("/<token_id>/restrict-reading")

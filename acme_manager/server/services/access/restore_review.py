@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import NameOnHold, NotFound, StateNotCurrent
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import SortKey
-from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
@@ -243,11 +243,11 @@ class RestoreReviews:
         return sorted(restored_tokens, key=attrgetter("sort_key"))
 
     def _iter_restored_tokens(self, review: RestoreReview) -> Iterator[Token]:
+        """Yield the tokens that may have been revoked since the backup, also expired ones, which could be extended."""
         listed_ids = None if review.token_ids is None else set(review.token_ids)
-        now = self._deps.clock.now()
         for token in self._deps.state.tokens.records():
             is_listed = listed_ids is None or token.id in listed_ids
-            if is_listed and _has_secret_from_before(token, review) and not has_token_expired(token, now):
+            if is_listed and _has_secret_from_before(token, review):
                 yield token
 
     def _was_used_since(self, token: Token, review: RestoreReview) -> bool:
@@ -271,7 +271,7 @@ class RestoreReviews:
         held = self.list_held_certificates()
         sentences = []
         if unused:
-            sentences.append(f"Valid tokens that were not used since: {format_truncated_name_list(unused)}.")
+            sentences.append(f"Restored tokens that were not used since: {format_truncated_name_list(unused)}.")
         suspended = self.list_suspended_users()
         if suspended:
             sentences.append(

@@ -17,6 +17,7 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -30,6 +31,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _HOST_COUNT_INTERVAL_SECONDS = 60.0
 _TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
+_TOKEN_MIGRATION_INTERVAL_SECONDS = 60.0
 _UNMANAGED_CHECK_INTERVAL_SECONDS = 60.0
 
 
@@ -94,6 +96,10 @@ def build_host_services(
     reports = inspector.reports
     changes = HostChanges(reports=reports, on_host_removed=activity.discovery.remove_host_observations)
     tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, changes.load_reports)
+    migration = HostTokenMigration(deps=deps, tokens=access.tokens, audit=inspector.audit)
+    tasks.on_leader.add_periodic_worker(
+        _TOKEN_MIGRATION_INTERVAL_SECONDS, "host token migration", migration.remove_default_end_dates
+    )
     unmanaged_check = tasks.on_every_node.make_periodic_loop(
         _UNMANAGED_CHECK_INTERVAL_SECONDS,
         "unmanaged certificates on hosts",

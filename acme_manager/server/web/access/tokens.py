@@ -45,6 +45,7 @@ from acme_manager.server.actions.certificates.details import find_visible_certif
 from acme_manager.server.http_server.endpoint import current_server_endpoint
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.access.tokens.installs import apply_installs
+from acme_manager.server.services.access.tokens.lifetime import LIMITED_MACHINE_DAYS
 from acme_manager.server.services.access.tokens.service import compute_secret_version, compute_token_version
 from acme_manager.server.services.access.tokens.update_fields import (
     ALL_TOKEN_FIELDS,
@@ -52,7 +53,6 @@ from acme_manager.server.services.access.tokens.update_fields import (
     token_to_params,
 )
 from acme_manager.server.services.access.tokens.validation import normalize_token_params
-from acme_manager.server.services.hosts.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.server.web.access.token_coverage import (
@@ -95,7 +95,7 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
         )
     purpose = f"hosts with {format_certificate_title(certificate)}"[:100]
     params = TokenParams(username=certificate.owner, scope=(Scope.READ,), purpose=purpose)
-    params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS, HOST_RENEWABLE_DAYS)
+    params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS, LIMITED_MACHINE_DAYS)
     return await _render_token_form(viewer, params, certificate=certificate, chosen=[certificate.key.partition("/")[2]])
 
 

@@ -335,7 +335,9 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
 
 
 def _group_tokens_by_host(page: DeploymentPage) -> dict[str, list[HostToken]]:
-    return {host.report.host: current_services().hosts.access.list_valid_tokens(host) for host, _ in page.deployments}
+    return {
+        host.report.host: current_services().hosts.access.list_revocable_tokens(host) for host, _ in page.deployments
+    }
 
 
 async def _render_certificate_removal_form(

@@ -328,6 +328,12 @@ ACCESS_API = (
         json={"renewable_for": "1y"},
     ),
     Route(
+        "POST /api/v1/token/<token_id>/extend",
+        ADMINISTRATOR,
+        path="/api/v1/token/{token}/extend",
+        json={"duration": ""},
+    ),
+    Route(
         "POST /api/v1/token/<token_id>/acme-key",
         ADMINISTRATOR,
         path="/api/v1/token/{token}/acme-key",

@@ -34,6 +34,8 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 from acme_manager.server.services.state.state import TEAM_PREFIX
 
+_FIRST_FORMAT_BY_FIELD = {"max_token_days": formats.TOKEN_LIFETIMES, "allow_lasting_tokens": formats.MACHINE_TOKENS}
+
 TEAMS = Declaration[Team](
     kind=keys.TEAM,
     title="Teams",
@@ -154,10 +156,9 @@ class TeamStore:
         if self.deps.ring.get_data_format() < formats.TEAMS:
             raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
         _validate_team_settings(owner, team)
-        if team.max_token_days and self.deps.ring.get_data_format() < formats.TOKEN_LIFETIMES:
-            raise Conflict(
-                "'max_token_days' can't be set while some nodes run an older release: upgrade all nodes first"
-            )
+        for field, first_format in _FIRST_FORMAT_BY_FIELD.items():
+            if getattr(team, field) and self.deps.ring.get_data_format() < first_format:
+                raise Conflict(f"'{field}' can't be set while some nodes run an older release: upgrade all nodes first")
         current = self.deps.state.get_team(owner)
         self._check_issuers_exist(
             [pattern for pattern in team.issuers if pattern not in current.issuers], planned_issuers

@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.binding import CertificateBinding
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import MachineKind, Scope, Token
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, is_server_certificate
 from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -43,8 +43,10 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
     else:
         bindings = [_bind(deps, token.username, reference.strip(), current) for reference in installs]
         _reject_reused_names(deps, token.username, bindings)
+    is_new_reading_agent = old is None and token.machine == MachineKind.AGENT and token.scope == (Scope.READ,)
     # A token without patterns must not get all certificates by losing its last binding.
-    if bindings or (old and old.certificates and not unbound.domains):
+    needs_explicit_grants = is_new_reading_agent or bool(old and old.certificates)
+    if bindings or (needs_explicit_grants and not unbound.domains):
         return attrs.evolve(unbound, has_read_only_bindings=True).with_bindings(bindings)
     return unbound
 

@@ -1,12 +1,77 @@
-"""A team's maximum token lifetime, which limits both a token's `duration` and its renewals."""
+"""The rules for a token's end date: a team's maximum lifetime, who may omit the date, and how the date is moved."""
 
 from __future__ import annotations
 
 from datetime import datetime, timedelta
 
+import attrs
+
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Token, compute_latest_token_expiry, parse_token_expiry
+from acme_manager.domain.access.token import (
+    NEVER_EXPIRES,
+    MachineKind,
+    Token,
+    compute_latest_token_expiry,
+    format_token_expiry,
+    has_token_expired,
+    parse_token_expiry,
+    set_machine_kind,
+    set_token_renewal_period,
+)
+
+LIMITED_MACHINE_DAYS = 730
+"""The default lifetime of a machine token whose creator must give an end date, and of host tokens before format 32."""
+LEGACY_HOST_SECRET_DAYS = 90
+"""The lifetime of each secret of a host token before format 32."""
+
+
+def allows_lasting_tokens(team: Team, origin: CredentialOrigin) -> bool:
+    """Return True if a person may create machine tokens for a team that never expire."""
+    return not team.max_token_days and (origin.role is CreatorRole.ADMINISTRATOR or team.allow_lasting_tokens)
+
+
+def check_member_lifetime(team: Team, token: Token) -> None:
+    """Raise InvalidRequest if a token never expires, and a team member may therefore not obtain its secret."""
+    if token.expires != NEVER_EXPIRES or (token.machine and team.allow_lasting_tokens):
+        return
+    raise InvalidRequest(
+        "a team's token must expire: in the token's form, enter a duration such as 90d in 'Valid for'. Only an "
+        "administrator can create or rotate a token that never expires, or allow that for the team's machines",
+        "duration",
+    )
+
+
+def extend_end_date(token: Token, end: datetime | None, now: datetime) -> Token:
+    """Return a token with a later end date, or with none. Secrets that were superseded stay invalid.
+
+    A host's renewable token becomes an agent token, so that its secret keeps rotating. Raises InvalidRequest.
+    """
+    current_end = now if has_token_expired(token, now) else compute_latest_token_expiry(token)
+    if end is not None and end < current_end:
+        validity = "never expires" if token.expires == NEVER_EXPIRES else f"can be used until {current_end:%Y-%m-%d}"
+        raise InvalidRequest(
+            f"the token {validity}, so this duration would not extend it. To shorten a token, rotate the token with a "
+            "new duration",
+            "duration",
+        )
+    if token.host and token.renewal and token.renewal.until:
+        token = set_machine_kind(token, MachineKind.AGENT)
+    return attrs.evolve(token, expires=format_token_expiry(end))
+
+
+def apply_renewal_period(token: Token, until: datetime | None, period: str, now: datetime) -> Token:
+    """Return a token that its holder can use until this time, or that can no longer be renewed (None).
+
+    For a machine token, the result is the same end of access as for the renewable host tokens of earlier releases.
+    """
+    if token.machine and until is not None:
+        return attrs.evolve(token, expires=format_token_expiry(until))
+    if token.machine == MachineKind.AGENT:
+        end = min(parse_token_expiry(token.expires), now + timedelta(days=LEGACY_HOST_SECRET_DAYS))
+        return attrs.evolve(token, machine="", expires=format_token_expiry(end), duration=f"{LEGACY_HOST_SECRET_DAYS}d")
+    return set_token_renewal_period(token, until, period)
 
 
 def cap_token_days(team: Team, days: int) -> int:

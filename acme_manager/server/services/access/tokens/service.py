@@ -19,11 +19,20 @@ from acme_manager.common.config.model import ApiKey
 from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import KeyedLocks, PeriodicYielder, run_in_thread_if
+from acme_manager.domain.access.agent_secret import is_rotation_due, rotate_if_due
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.access.origin import API_KEY_ACTOR, UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
+from acme_manager.domain.access.origin import (
+    API_KEY_ACTOR,
+    SSO_ACTOR_PREFIX,
+    UNKNOWN_ADMINISTRATOR,
+    CreatorRole,
+    CredentialOrigin,
+    Person,
+)
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
+    MachineKind,
     Scope,
     Token,
     copy_token_validity,
@@ -34,9 +43,9 @@ from acme_manager.domain.access.token import (
     has_token_expired,
     hash_secret,
     is_token_renewal_due,
-    parse_token_expiry,
     renew_token_if_due,
     secret_matches_hash,
+    set_machine_kind,
     set_token_renewal_period,
     token_from_json,
     verify_token_secret,
@@ -44,6 +53,7 @@ from acme_manager.domain.access.token import (
 from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import Ref
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
@@ -51,7 +61,16 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
 from acme_manager.server.services.access.tokens.installs import apply_installs
-from acme_manager.server.services.access.tokens.lifetime import cap_token_days, check_token_lifetime
+from acme_manager.server.services.access.tokens.lifetime import (
+    LEGACY_HOST_SECRET_DAYS,
+    LIMITED_MACHINE_DAYS,
+    allows_lasting_tokens,
+    apply_renewal_period,
+    cap_token_days,
+    check_member_lifetime,
+    check_token_lifetime,
+    extend_end_date,
+)
 from acme_manager.server.services.access.tokens.names import TokenNameGuard
 from acme_manager.server.services.access.tokens.quota import TokenQuota
 from acme_manager.server.services.access.tokens.update_fields import (
@@ -66,6 +85,7 @@ from acme_manager.server.services.access.tokens.validation import (
     check_token_params,
     normalize_token_params,
     parse_renewal_period,
+    parse_requested_lifetime,
     reject_view_scope_change,
 )
 from acme_manager.server.services.access.tokens.writer import TokenPathListing, TokenWriter, is_same_token
@@ -228,12 +248,33 @@ class Tokens:
         is_renewable = renewable_days > days and self.cluster_supports_format(formats.RENEWED_TOKENS)
         return attrs.evolve(params, duration=f"{days}d", renewable_for=f"{renewable_days}d" if is_renewable else "")
 
+    def may_create_lasting(self, owner: str, origin: CredentialOrigin) -> bool:
+        """Return True if a person may create machine tokens for an owner that never expire. Raises StillStarting."""
+        self._teams.require_loaded()
+        return not self._teams.is_unreadable(owner) and allows_lasting_tokens(self._state.get_team(owner), origin)
+
+    def apply_machine_lifetime(self, params: TokenParams, origin: CredentialOrigin) -> TokenParams:
+        """Return the request for a machine token with the default lifetime for its creator and team.
+
+        Below format 32, the result is an ordinary token, which an agent can renew.
+        """
+        if not self.cluster_supports_format(formats.MACHINE_TOKENS):
+            ordinary = attrs.evolve(params, machine="")
+            if params.machine == MachineKind.AGENT:
+                return self.apply_default_lifetime(ordinary, LEGACY_HOST_SECRET_DAYS, LIMITED_MACHINE_DAYS)
+            params = ordinary
+        if self.may_create_lasting(params.username, origin):
+            return attrs.evolve(params, duration="")
+        days = self._state.get_team(params.username).max_token_days or LIMITED_MACHINE_DAYS
+        return attrs.evolve(params, duration=f"{days}d")
+
     def _require_unexpired(self, token: Token) -> None:
-        """Raise Conflict if a new secret with the token's expiry date would be useless."""
+        """Raise Conflict if a token has expired, before a change that keeps its expiry date."""
         if has_token_expired(token, self._clock.now()):
             raise Conflict(
-                f"token '{token.id}' has expired, and rotating its secret would not extend it. To make it valid "
-                "again, select Replace on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
+                f"token '{token.id}' has expired, and this change would not extend it. An administrator can extend the "
+                f"token with 'acme-manager token extend {token.id} --duration 90d'. For a new secret, select Replace "
+                "on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
             )
 
     def reject_removed_creator(self, origin: CredentialOrigin) -> None:
@@ -250,9 +291,15 @@ class Tokens:
     def _record_origin(
         self, token: Token, old: Token | None, origin: CredentialOrigin, *, host: str = "", end_acme_accounts: bool
     ) -> Token:
-        """Return a token with its origin, as far as every node keeps these fields. Raises Conflict, AccessDenied."""
+        """Return a token with its origin, as far as every node keeps these fields.
+
+        Raises Conflict, and AccessDenied or InvalidRequest if the person may not obtain the token's new secret.
+        """
         if old is None or old.token_hash != token.token_hash:  # the request may have begun before an offboarding
             self.reject_removed_creator(origin)
+            if origin.role is CreatorRole.MEMBER:
+                check_member_lifetime(self._state.get_team(token.username), token)
+                self.check_lifetime(token)
         if self.cluster_supports_format(formats.TOKEN_CREATORS):
             token = attrs.evolve(token, created_by=origin.creator)
         if end_acme_accounts:
@@ -291,17 +338,31 @@ class Tokens:
         await self.wait_for_field_support(renewal=bool(period))
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            renewal_period = parse_renewal_period(period, token.duration)
-            if renewal_period and parse_token_expiry(token.expires) <= self._clock.now():
-                raise Conflict(
-                    "the token has expired, so it can't be made renewable: select Replace on the Tokens page, or "
-                    "send PUT /api/v1/token with a new 'duration'. Then give the new secret to the token's user"
-                )
-            token = set_token_renewal_period(
-                token, None if renewal_period is None else self._clock.now() + renewal_period, period
-            )
+            renewal_period = parse_renewal_period(period, bool(token.duration or token.machine))
+            if renewal_period is not None:
+                self._require_unexpired(token)
+            now = self._clock.now()
+            token = apply_renewal_period(token, None if renewal_period is None else now + renewal_period, period, now)
             if renewal_period is not None:
                 self.check_lifetime(token)
+            await self._writer.update_keeping_secret(token, version)
+            return token
+
+    async def extend_token(self, token_id: str, duration: str) -> Token:
+        """Make a token, also an expired token, valid for `duration` from now (empty: forever), with the same secret.
+
+        Raises TokenNotFound, InvalidRequest, Conflict, AccessDenied, StorageUnavailable, StorageDenied.
+        """
+        lifetime = parse_requested_lifetime(duration)
+        async with self.lock_token(token_id):
+            token, version = await self._read_for_update(token_id)
+            for creator in (token.creator, *token.provenance.enrolled_by):  # a restore can bring their tokens back
+                if creator.startswith(SSO_ACTOR_PREFIX):
+                    self._users.reject_offboarded(creator.removeprefix(SSO_ACTOR_PREFIX))
+            now = self._clock.now()
+            token = extend_end_date(token, None if lifetime is None else now + lifetime, now)
+            self.check_lifetime(token)
+            await self.wait_for_field_support(machine=bool(token.machine))
             await self._writer.update_keeping_secret(token, version)
             return token
 
@@ -329,8 +390,8 @@ class Tokens:
             await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def change_bindings(self, token_id: str, change: Callable[[Token], Token]) -> None:
-        """Change the certificates that a token is limited to. Raises the errors of `grant_certificate`."""
+    async def change_keeping_secret(self, token_id: str, change: Callable[[Token], Token]) -> None:
+        """Apply a function to the stored token, and store the result. Raises the errors of `grant_certificate`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             await self._writer.update_keeping_secret(change(token), version)
@@ -376,16 +437,27 @@ class Tokens:
             stored, version = await self._read_for_update(token_id)
             now = self._clock.now()
             verify_token_secret(stored, secret, now)
-            token, next_secret = renew_token_if_due(stored, secret, now)
+            if stored.machine == MachineKind.AGENT:
+                token, next_secret = rotate_if_due(stored, secret, now, is_shared=self._may_be_shared(stored))
+            else:
+                token, next_secret = renew_token_if_due(stored, secret, now)
             if token is not stored:
                 await self._writer.update_keeping_secret(token, version)
         return token, encode_bearer_token(token_id, next_secret)
 
     def is_renewal_due(self, token: Token, bearer: str) -> bool:
         """Return True if the sender of this valid bearer value should renew the token."""
+        if token.machine == MachineKind.AGENT:
+            _, secret = decode_bearer_token(bearer)
+            return is_rotation_due(token, secret, self._clock.now(), is_shared=self._may_be_shared(token))
         return token.renewal is not None and is_token_renewal_due(
             token, decode_bearer_token(bearer)[1], self._clock.now()
         )
+
+    def _may_be_shared(self, token: Token) -> bool:
+        """Return True if several hosts have reported with a token, or if the hosts are not loaded yet."""
+        hosts = self._deps.references.follow(Relation.HOST_REPORTS_WITH_TOKEN)
+        return len(hosts.get_keys(token.id)) > 1 or not hosts.source.is_complete()
 
     def get_token(self, token_id: str) -> Token:
         """Return a token. Raises TokenNotFound."""
@@ -434,10 +506,19 @@ class Tokens:
         return self._cluster.get_data_format() >= format
 
     async def wait_for_field_support(
-        self, *, purpose: bool = False, renewal: bool = False, name: bool = False, installs: bool = False
+        self,
+        *,
+        purpose: bool = False,
+        renewal: bool = False,
+        name: bool = False,
+        installs: bool = False,
+        machine: bool = False,
     ) -> None:
         """Wait until every node can store these fields of a token. Raises Conflict after a short timeout."""
-        if installs:
+        if machine:
+            format = formats.MACHINE_TOKENS
+            change = "made a machine token"
+        elif installs:
             format = formats.TOKEN_INSTALLS
             change = "given certificates to install"
         elif name:
@@ -611,6 +692,7 @@ class Tokens:
             purpose=bool(params.purpose),
             renewal=validity.renewable is not None,
             name=bool(params.token_name),
+            machine=bool(params.machine),
             installs=bool(params.installs) and not (old and old.installs == params.installs),
         )
         for scope, first_format in _FIRST_FORMAT_BY_SCOPE.items():
@@ -651,6 +733,7 @@ class Tokens:
             issuers=params.issuers,
             purpose=params.purpose,
             token_name=params.token_name,
+            machine=params.machine,
         )
         token = apply_installs(self._deps, token, old, get_sent_installs(params, sent_fields, old))
         token = token.with_added_certificates(certificates)
@@ -660,6 +743,9 @@ class Tokens:
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
             token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})
+            if token.machine != old.machine:
+                self._require_unexpired(old)
+                token = set_machine_kind(token, token.machine)
             token = attrs.evolve(token, purpose=keep_creating_member(token.purpose, old))
             token = self._record_origin(token, old, old.origin, end_acme_accounts=end_acme_accounts)
             async with self._names.reserve_name(token, old):
@@ -688,8 +774,8 @@ class Tokens:
         """
         if old is not None and "duration" not in sent_fields:
             self._require_unexpired(old)
-            token = copy_token_validity(token, old)
-        elif old is not None and token.expires != NEVER_EXPIRES:
+            token = set_machine_kind(copy_token_validity(token, old), token.machine)
+        elif old is not None and token.expires != NEVER_EXPIRES and not token.machine:
             token = attrs.evolve(copy_token_validity(token, old), expires=token.expires)
         if "renewable_for" in sent_fields:
             token = set_token_renewal_period(token, renewable_until, renewable_for)
@@ -723,6 +809,7 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
     return {
         "owner": token.username,
         **({"token name": token.token_name} if token.token_name else {}),  # the ETags of other tokens stay the same
+        **({"machine": token.machine, "expires": token.expires} if token.machine else {}),
         "purpose": token.purpose,
         "scope": token.scope,
         "names": token.domains,

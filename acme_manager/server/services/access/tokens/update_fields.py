@@ -31,7 +31,10 @@ def token_to_params(token: Token) -> TokenParams:
 
 def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token: Token) -> TokenParams:
     """Return `params` with the token's current value in every field that is not in `sent_fields`."""
-    return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent_fields})
+    omitted_fields = _STORED_FIELDS.difference(sent_fields)
+    if params.renewable_for and not params.keep_secret:  # as scripts for earlier releases replace a host's token
+        omitted_fields -= {"machine"}
+    return attrs.evolve(params, **{name: getattr(token, name) for name in omitted_fields})
 
 
 def get_sent_installs(params: TokenParams, sent_fields: Collection[str], old: Token | None) -> tuple[str, ...] | None:
@@ -87,6 +90,7 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
         "installs": _has_installs(token, params.installs),
         "duration": _is_same_period(token.duration, params.duration),
         "renewable_for": _has_renewal_period(token, params.renewable_for),
+        "machine": token.machine == params.machine,
         "rate_limit_window": token.rate_limit_window == params.rate_limit_window,
         "rate_limit_max_requests": token.rate_limit_max_requests == params.rate_limit_max_requests,
     }

@@ -16,7 +16,7 @@ from acme_manager.domain.access.patterns import (
     validate_name_pattern,
     validate_pattern_complexity,
 )
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import MachineKind, Scope, Token
 from acme_manager.domain.certificates.names import clean_pasted_patterns
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import TokenParams
@@ -68,6 +68,7 @@ def check_token_params(params: TokenParams) -> TokenValidity:
         errors.add_error("username", "missing/empty 'username' parameter: name the owner of the token")
     errors.run_and_collect(_check_token_name, params.token_name)
     _check_scopes(params, errors)
+    errors.run_and_collect(_check_machine, params)
     if len(params.purpose) > _MAX_PURPOSE_CHARACTERS or not params.purpose.isprintable():
         errors.add_error("purpose", f"'purpose' must be one line with at most {_MAX_PURPOSE_CHARACTERS} characters")
     errors.run_and_collect(_check_rate_limit_window, params.rate_limit_window)
@@ -79,8 +80,10 @@ def check_token_params(params: TokenParams) -> TokenValidity:
         errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
     errors.run_and_collect(validate_pattern_complexity, params.domains, "domains")
     errors.run_and_collect(validate_pattern_complexity, params.issuers, "issuers")
-    lifetime = errors.run_and_collect(_parse_token_lifetime, params.duration)
-    renewable = errors.run_and_collect(parse_renewal_period, params.renewable_for, params.duration)
+    lifetime = errors.run_and_collect(parse_requested_lifetime, params.duration)
+    renewable = errors.run_and_collect(
+        parse_renewal_period, params.renewable_for, bool(params.duration or params.machine)
+    )
     if lifetime and renewable and renewable <= lifetime:
         errors.add_error(
             "renewable_for",
@@ -98,15 +101,15 @@ def reject_view_scope_change(token: Token, params: TokenParams) -> None:
         )
 
 
-def parse_renewal_period(text: str, duration: str) -> timedelta | None:
-    """Return for how long a token with this `duration` may be renewed; None if `text` is empty.
+def parse_renewal_period(text: str, is_renewable: bool) -> timedelta | None:
+    """Return for how long a token may be renewed; None if `text` is empty.
 
     Raises InvalidRequest.
     """
     field = "renewable_for"
     if not text:
         return None
-    if not duration:
+    if not is_renewable:
         raise InvalidRequest(
             "a token that never expires can't be renewed: set 'duration', or omit 'renewable_for'", field
         )
@@ -126,6 +129,24 @@ def _check_scopes(params: TokenParams, errors: ValidationErrorCollector) -> None
         errors.add_error("scope", "the scope 'view' can't be combined with other scopes: remove 'view' or the others")
 
 
+def _check_machine(params: TokenParams) -> None:
+    if not params.machine:
+        return
+    if params.machine not in set(MachineKind):
+        raise InvalidRequest(f"invalid 'machine' parameter: choose from {', '.join(MachineKind)}", "machine")
+    if params.renewable_for:
+        raise InvalidRequest(
+            "a machine token needs no renewal period: omit 'renewable_for'. For an end date, set 'duration'",
+            "renewable_for",
+        )
+    if params.machine == MachineKind.AGENT and Scope.READ not in params.scope:
+        raise InvalidRequest("an agent token needs the scope 'read': add that scope", "scope")
+    if params.machine == MachineKind.ACME_CLIENT and Scope.CREATE not in params.scope:
+        raise InvalidRequest("the token of an ACME client needs the scope 'create': add that scope", "scope")
+    if params.machine == MachineKind.ACME_CLIENT and not params.domains:
+        raise InvalidRequest("the token of an ACME client needs 'domains': list the names to allow", "domains")
+
+
 def _check_token_name(name: str) -> None:
     if name and not _TOKEN_NAME.fullmatch(name):
         raise InvalidRequest(
@@ -143,7 +164,8 @@ def _check_rate_limit_window(window: str) -> None:
         raise InvalidRequest(f"invalid rate_limit_window '{window}': {error}", "rate_limit_window") from error
 
 
-def _parse_token_lifetime(duration: str) -> timedelta | None:
+def parse_requested_lifetime(duration: str) -> timedelta | None:
+    """Return the lifetime that `duration` asks for; None if the token never expires. Raises InvalidRequest."""
     try:
         return timedelta(seconds=parse_prometheus_duration(duration)) if duration else None
     except (ValueError, OverflowError) as error:

@@ -35,7 +35,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter, normalize
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
-from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
+from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, MachineKind, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
@@ -56,9 +56,6 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 
-HOST_RENEWABLE_DAYS = 730
-"""For how long a host may renew its token."""
-_HOST_TOKEN_DAYS = 90
 # Fields of an invitation, which earlier releases did not record:
 _NAMES_FIELD = "names_digest"
 _UID_FIELD = "certificate_uid"
@@ -160,12 +157,18 @@ class HostEnrollment:
         if current_token is None:
             names, issuers = build_token_patterns(certificate)
             params = TokenParams(
-                username=certificate.owner, purpose=purpose, scope=(Scope.READ,), domains=names, issuers=issuers
+                username=certificate.owner,
+                purpose=purpose,
+                scope=(Scope.READ,),
+                domains=names,
+                issuers=issuers,
+                machine=MachineKind.AGENT,
             )
+            origin = get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}")
             token, bearer = await self.tokens.create_token(
-                self.tokens.apply_default_lifetime(params, _HOST_TOKEN_DAYS, HOST_RENEWABLE_DAYS),
+                self.tokens.apply_machine_lifetime(params, origin),
                 (certificate.ref,),
-                origin=get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}"),
+                origin=origin,
                 host=host,
             )
             try:
@@ -377,7 +380,7 @@ class HostTokenBinder:
         if changed != token:
             detail = " ".join(sorted(binding.key for binding in changed.bindings))
             with record_system_change(self.audit, "token.bind", token, detail):
-                await self.tokens.change_bindings(token.id, change)
+                await self.tokens.change_keeping_secret(token.id, change)
 
     async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:
         """Return True if a token's access covers a certificate's current names, or those of an earlier version."""

@@ -80,21 +80,24 @@ class HostAccessInspector:
 
     def list_tokens_of_host(self, report: HostReport) -> list[Token]:
         """Return the valid tokens that a host has reported with."""
+        now = self.deps.clock.now()
+        return [token for token in self._list_stored_tokens(report) if not has_token_expired(token, now)]
+
+    def _list_stored_tokens(self, report: HostReport) -> list[Token]:
         if report.senders:
             tokens = [token for token in map(self.deps.state.tokens.get, report.senders) if token is not None]
         else:  # an earlier release stored the report
             tokens = self.enrollment.find_host_tokens(report)
-        now = self.deps.clock.now()
-        return [token for token in tokens if token.username == report.owner and not has_token_expired(token, now)]
+        return [token for token in tokens if token.username == report.owner]
 
-    def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
-        """Return the valid tokens of a host, each with the other hosts that use the token."""
+    def list_revocable_tokens(self, report: HostReport) -> list[HostToken]:
+        """Return a host's tokens with their other hosts. Expired tokens count, because they could be extended."""
         return [
             HostToken(
                 token=token,
                 shared_with=[host for host in self.list_hosts_using_token(token) if host != report.report.host],
             )
-            for token in self.list_tokens_of_host(report)
+            for token in self._list_stored_tokens(report)
         ]
 
     def list_hosts_using_token(self, token: Token) -> list[str]:
@@ -111,7 +114,7 @@ class HostAccessInspector:
                 "that has never reported, revoke its token, and replace the keys of its certificates"
             )
         report = host_reports[0]
-        tokens = self.list_valid_tokens(report)
+        tokens = self.list_revocable_tokens(report)
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
         keys.update(certificate.key for certificate in await self.reports.find_renamed_certificates(report))
         # The bindings include certificates that a compromised host omits from its report.

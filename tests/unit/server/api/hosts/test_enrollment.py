@@ -83,7 +83,7 @@ async def test_each_code_grants_host_one_more_certificate() -> None:
         assert await list_visible_domains(api, enrollment["token"]) == {"*.example.com"}
         (token,) = tokens_of(api, "web-1")
         assert token.scope == (Scope.READ,)
-        assert token.renewal is not None
+        assert (token.machine, token.expires) == ("agent", "Never")
 
         status, again = await join(
             api, await create_enrollment_code(api, "www.example.com"), bearer=enrollment["token"]

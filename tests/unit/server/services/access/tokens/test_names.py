@@ -78,7 +78,7 @@ async def test_name_of_a_stored_but_unpublished_token_is_in_use():
 async def test_new_purpose_still_names_the_member_who_knows_the_secret(name):
     async with open_harness() as harness:
         token, _ = await harness.tokens.create_token(
-            token_params(token_name=name, purpose="CI, made by anna"),
+            token_params(duration="90d", token_name=name, purpose="CI, made by anna"),
             origin=CredentialOrigin.for_member("anna", "alice"),
         )
         params = TokenParams(id=token.id, purpose="Deployments", keep_secret=True)
