@@ -99,6 +99,8 @@ async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
             defaults |= {"duration": "90d", "renewable_for": "1y", "installed_id": "{{ created.id }}"}
             return {"acme_manager.deploy.host_token": defaults | arguments, "register": name}
 
+        variables = read_yaml("roles/agent/defaults/main.yml")
+        role_defaults = {name: variables[f"agent_token_{name}"] for name in ("duration", "renewable_for")}
         expectations = [
             "preview is changed and preview.id == ''",
             "created.secret | acme_manager.deploy.token_id == created.id",
@@ -114,11 +116,15 @@ async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
             build_task("repeated", rights=install_rights),
             build_task("missing", rights=install_rights | {"installs": ["typo"]}) | {"ignore_errors": True},
             build_task("revoked", host="web2") | {"ignore_errors": True},
+            build_task("reenrolled", rights=install_rights, reenroll=True, **role_defaults),
+            build_task("lasting", owner="mail", installed_id="", **role_defaults),
             {"assert": {"that": expectations}},
         ]
         (home / "token.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
         await trio.to_thread.run_sync(run_ansible, home, "ansible-playbook", "token.yml")
         (token,) = await cli.json("token list --owner web")
+        (new_token,) = await cli.json("token list --owner mail")
+    assert (token["machine"], token["expires"]) == (new_token["machine"], new_token["expires"]) == ("agent", "Never")
     assert token_rights.extract_rights(token) == install_rights
     assert not token.get("token_name"), "`apply --prune` would revoke a named token"
 

@@ -45,14 +45,15 @@ options:
   removed: {description: The certificates that leave the configuration., type: list, elements: str, default: []}
   pending_rights: {description: The rights until other hosts have requested all C(installs)., type: dict, default: {}}
   reenroll: {description: Whether to issue a new secret in any case., type: bool, default: false}
-  duration: {description: The lifetime of a new secret., type: str, required: true}
-  renewable_for: {description: How long the agent can renew a new secret., type: str, required: true}
+  duration: {description: "The lifetime of a new secret, or C(auto).", type: str, required: true}
+  renewable_for: {description: "How long the agent can renew a new secret, or C(auto).", type: str, required: true}
   hostname: {description: The name under which the host reports., type: str, default: ""}
   unshared: {description: Certificates that no other host may have., type: list, elements: str, default: []}
 """
 
 _OPTIONS_BY_RIGHT = {"scope": "--scope", "domains": "--domain", "issuers": "--issuer", "installs": "--install"}
-_TOKEN_INSTALLS_FORMAT = 28
+_FIRST_FORMAT_BY_OPTION = {"--install": 28, "--agent": 32}
+_AUTO = "auto"
 
 
 def find_token(module: AnsibleModule, purpose: str) -> dict[str, Any]:
@@ -90,12 +91,37 @@ def require_unshared_certificates(module: AnsibleModule, token_id: str | None) -
             )
 
 
-def supports_installs(module: AnsibleModule) -> bool:
-    """Return True if the CLI and all nodes can bind a token to certificates. An earlier node would ignore the limit."""
+def supports_option(module: AnsibleModule, option: str) -> bool:
+    """Return True if the CLI and all nodes support an option of a token. An earlier node would ignore the option."""
     _exit_code, usage, _error = run_command(module, ["acme-manager", "token", "create", "--help"])
-    return (
-        "--install" in usage and run_cli(module, "cluster", "show").get("storage_format", 0) >= _TOKEN_INSTALLS_FORMAT
-    )
+    first_format = _FIRST_FORMAT_BY_OPTION[option]
+    return option in usage and run_cli(module, "cluster", "show").get("storage_format", 0) >= first_format
+
+
+def plan_lifetime(module: AnsibleModule, token: dict[str, Any]) -> tuple[str, list[str]]:
+    """Return the duration of a new secret, and the options that let the agent renew the secret."""
+    params = module.params
+    if params["duration"] == params["renewable_for"] == _AUTO and supports_option(module, "--agent"):
+        limits = {team["owner"]: team["max_token_days"] for team in run_cli(module, "team", "list")}
+        days = limits.get(params["owner"])
+        return f"{days}d" if days else "never", ["--agent"]
+    duration = "90d" if params["duration"] == _AUTO else params["duration"]
+    period = "10y" if params["renewable_for"] == _AUTO else params["renewable_for"]
+    options = [f"--renewable-for={period}"] if period else []
+    if token.get("machine"):
+        options.append("--clear=machine")
+    return duration, options
+
+
+def issue_secret(module: AnsibleModule, token: dict[str, Any], settings: list[str]) -> dict[str, Any]:
+    """Rotate the host's token, or else create a token with these settings. Return the token with its secret."""
+    duration, renewal = plan_lifetime(module, token)
+    if not token:
+        return run_cli(module, "token", "create", *settings, f"--duration={duration}", *renewal)
+    rotated = run_cli(module, "token", "rotate", token["id"], f"--duration={duration}", "--yes")
+    if renewal:
+        run_cli(module, "token", "update", token["id"], *renewal)
+    return rotated
 
 
 def resolve_installs(module: AnsibleModule, declared: Rights, current: Rights) -> Rights:
@@ -120,7 +146,7 @@ def resolve_installs(module: AnsibleModule, declared: Rights, current: Rights) -
                 f"current names, run 'acme-manager certificate list --owner {owner}'."
             )
         identities += matches
-    if current["installs"] or supports_installs(module):
+    if current["installs"] or supports_option(module, "--install"):
         return extract_rights({**declared, "installs": identities})
     if declared["domains"]:
         module.fail_json(
@@ -194,19 +220,12 @@ def main() -> None:
     }
     if module.check_mode:
         module.exit_json(id=token.get("id", ""), **result)
-    duration = f"--duration={params['duration']}"
-    renewal = [f"--renewable-for={params['renewable_for']}"] if params["renewable_for"] else []
-    if not token:
-        settings = [f"--owner={params['owner']}", f"--purpose={purpose}", duration, *renewal, *rights_options]
-        token = run_cli(module, "token", "create", *settings)
+    renews_bindings = needs_secret and wanted["installs"]  # a bound certificate may have been deleted
+    if token and (wanted != current or renews_bindings):
+        run_cli(module, "token", "update", token["id"], *rights_options)
+    if needs_secret:
+        token = issue_secret(module, token, [f"--owner={params['owner']}", f"--purpose={purpose}", *rights_options])
         result["secret"] = token["token"]
-    else:
-        if wanted != current or (needs_secret and wanted["installs"]):  # also renews bindings to deleted certificates
-            run_cli(module, "token", "update", token["id"], *rights_options)
-        if needs_secret:
-            result["secret"] = run_cli(module, "token", "rotate", token["id"], duration, "--yes")["token"]
-        if needs_secret and renewal:
-            run_cli(module, "token", "update", token["id"], *renewal)
     module.exit_json(id=token["id"], **result)
 
 

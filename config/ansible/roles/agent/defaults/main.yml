@@ -10,8 +10,8 @@ agent_url: ""
 agent_pinned_key: ""
 agent_flags: []
 agent_variables: {}
-agent_token_duration: 90d
-agent_token_renewable_for: 10y
+agent_token_duration: auto
+agent_token_renewable_for: auto
 agent_timeout: 300
 agent_reenroll: false
 agent_adopt: false

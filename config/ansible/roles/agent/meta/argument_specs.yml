@@ -79,13 +79,17 @@ argument_specs:
         default: {}
         no_log: true
       agent_token_duration:
-        description: The lifetime of the token. A change applies at the next enrollment.
+        description: >-
+          The lifetime of each secret. If this variable and agent_token_renewable_for are both auto, the host gets an
+          agent token, which does not expire. Otherwise, auto means 90d. A change applies at the next enrollment.
         type: str
-        default: 90d
+        default: auto
       agent_token_renewable_for:
-        description: How long the agent can renew its token. A change applies at the next enrollment.
+        description: >-
+          How long the agent can renew its token. If you set agent_token_duration, auto means 10y. A change applies at
+          the next enrollment.
         type: str
-        default: 10y
+        default: auto
       agent_timeout:
         description: Seconds to wait for the installation, and again for the verification.
         type: int
