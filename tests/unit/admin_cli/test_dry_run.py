@@ -69,6 +69,7 @@ DRY_RUNS = {
     "issuer retire-root": (f"test {ROOT.fingerprint}", [ROOT.fingerprint], harness.given_private_ca),
     "token rotate": ("{host_token}", [HOST], None),
     "token update": ("{host_token} --scope report", ["-> report", HOST], None),
+    "token extend": ("{host_token} --duration never", ["Expires: never"], None),
     "token revoke": ("{host_token}", [HOST, "First outage: 20"], None),
     "team update": ("shop --max-token-days 5", ["max_token_days", "-> 5"], None),
     "team delete": ("shop", ["{token}", HOST], None),

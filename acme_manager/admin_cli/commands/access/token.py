@@ -264,12 +264,9 @@ def create_token(session: Session, /, name: str | None, duration: str | None, ou
     An agent token lasts until it is revoked, or as long as its team allows. The token can request certificates for the
     names in --domain, and install the certificates in --install. Without these options, the token gets no certificates.
     """
-    if not settings["machine"]:
-        if not settings["scope"]:
-            raise click.UsageError("Missing option '--scope'. For the token of an agent, use --agent instead.")
-        duration = _DEFAULT_DURATION if duration is None else duration
-    elif not settings["scope"]:
-        settings["scope"] = _REQUESTING_AGENT_SCOPES if settings["domains"] else ["read"]
+    settings["scope"] = settings["scope"] or _choose_default_scopes(settings)
+    if duration is None and not settings["machine"]:
+        duration = _DEFAULT_DURATION
     if name is not None:
         if settings["token_name"] not in {None, name}:
             raise click.UsageError("give either NAME or --name")
@@ -286,6 +283,13 @@ def create_token(session: Session, /, name: str | None, duration: str | None, ou
     _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
     if not session.json:
         _print_usage_note(body)
+
+
+def _choose_default_scopes(settings: JsonObject) -> list[str]:
+    """Return the scopes that an agent needs. Raises UsageError for any other token."""
+    if not settings["machine"]:
+        raise click.UsageError("Missing option '--scope'. For the token of an agent, use --agent instead.")
+    return _REQUESTING_AGENT_SCOPES if settings["domains"] else ["read"]
 
 
 def _print_usage_note(body: JsonObject) -> None:

@@ -193,8 +193,8 @@ class HostEnrollment:
             raise Conflict(
                 f"the token of this host's agent ({current_token.id}) may not read this certificate, and other hosts "
                 "may use that token. Ask an administrator for a token that can read all certificates of this host "
-                "('acme-manager token create --install ID'), write the token to /etc/acme-manager/token, and run the "
-                "install command again"
+                "('acme-manager token create --agent --install ID'), write the token to /etc/acme-manager/token, and "
+                "run the install command again"
             )
         await self.invitations.redeem_invitation(invitation, by)
         if not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate)):
