@@ -1,5 +1,5 @@
 # An agent that keeps the certificate for shop.example.com in the Secret shop-tls of its own namespace.
-# First create the Secret acme-manager-agent, with an API token in the key `token` and the server's CA in the key `ca.crt`.
+# First create the Secret acme-manager-agent, with an agent token in the key `token` and the server's CA in the key `ca.crt`.
 # See docs/installation/kubernetes.md.
 apiVersion: v1
 kind: ConfigMap
