@@ -11,6 +11,7 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock, token_params
@@ -151,7 +152,7 @@ async def test_expired_token_of_a_locked_out_host_cannot_be_extended():
 async def test_token_that_an_offboarding_has_left_behind_cannot_be_extended():
     async with open_api() as api:
         token, _ = await api.services.access.tokens.create_token(token_params(duration="30d"), origin=MEMBER)
-        await api.services.access..offboard("Anna", "API key")
+        await OffboardedUsers(api.services.impact.deps).offboard("Anna", "API key")
         await post(api, f"/token/{token.id}/extend", {"duration": "1y"}, 403)
 
 
