@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
+from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.storage import keys
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
@@ -14,6 +15,10 @@ from acme_manager.server.services.state.serials import REVOKED_CLIENT_PREFIX, RE
 
 NEVER_EXPIRES = 9_999_999_999_999
 """The entry of a compromised key. Earlier releases take it for an expiry time, and expect 13 digits."""
+
+
+class RevocationNotStored(StorageUnavailable):
+    """A fact may be only in memory. The caller must keep everything that a retry needs to record the fact again."""
 
 
 def _is_expired(expires_at: int, now: datetime) -> bool:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -14,7 +14,7 @@ import structlog
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.common.errors import InvalidRequest, StorageDenied
+from acme_manager.common.errors import Conflict, InvalidRequest, StorageDenied, Unavailable
 from acme_manager.common.ports.cluster import SharedMap
 from acme_manager.common.ports.storage import SecretVersionInfo
 from acme_manager.common.storage import keys
@@ -46,6 +46,7 @@ from acme_manager.server.services.certificate_store.revocation_facts import (
     RETIRED_KEYS,
     REVOKED_CLIENT_SERIALS,
     REVOKED_SERIALS,
+    RevocationNotStored,
 )
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.serials import AUTHORITY_PREFIX, REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
@@ -104,10 +105,23 @@ class RevokedSerials(RevocationLookup):
         super().__init__(deps.ring)
         self._clock = deps.clock
         self._state = deps.state
+        self._collections = deps.collections
         self._serials = deps.collections.open(REVOKED_SERIALS)
         self._client_serials = deps.collections.open(REVOKED_CLIENT_SERIALS)
         self._compromised_keys = deps.collections.open(COMPROMISED_KEYS)
         self._retired_keys = deps.collections.open(RETIRED_KEYS)
+
+    @asynccontextmanager
+    async def store_facts(self) -> AsyncIterator[None]:
+        """Wait until storage has the facts that the block records. Raises RevocationNotStored."""
+        try:
+            async with self._collections.store_changes():
+                yield
+        except (Unavailable, Conflict) as error:
+            raise RevocationNotStored(
+                f"the record of a revoked certificate or compromised key could not be stored: {error}. Try again "
+                "once storage accepts the record"
+            ) from error
 
     def record_chain_result(self, certificate: Certificate, *, is_untrusted: bool) -> None:
         """Publish to all nodes whether clients reject the chain of one version. The result outlasts a renewal."""

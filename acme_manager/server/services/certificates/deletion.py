@@ -46,6 +46,7 @@ from acme_manager.server.services.certificate_store.archive import (
     Deletion,
 )
 from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
+from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
@@ -232,7 +233,8 @@ class DeletionService:
             # The last version goes last: its revocation ends the deletion ID, which a retry needs.
             for version in {version.info.serial: version for version in versions if version.info.valid}.values():
                 if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
-                    await self.revocations.revoke_versions(id, [version], reason)
+                    with suppress(RevocationNotStored):  # stored with the facts of the last version
+                        await self.revocations.revoke_versions(id, [version], reason)
             await self.revocations.revoke_versions(id, [attrs.evolve(last, has_copy=True)], reason)
             await self.revocations.versions.destroy_versions(id, versions)
             return archived.stored.certificate
@@ -285,7 +287,7 @@ class DeletionService:
             if version is None:
                 await self.pending_serial_revocations.delete(key)
             else:
-                with acting_for(pending.origin), suppress(*REVOCATION_ERRORS):
+                with acting_for(pending.origin), suppress(*REVOCATION_ERRORS, RevocationNotStored):
                     await self._run_serial_revocation(version, pending, is_retry=True)
 
     def _build_deletion_work(

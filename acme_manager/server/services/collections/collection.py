@@ -251,7 +251,9 @@ class Collection(Generic[T]):
             raise ValueError(f"{self.declaration.title} can only be changed with `edit`")
         previous = self._replica.get(key)
         self._replica.publish(key, encoded)
-        if self.declaration.differs_significantly(key, previous, encoded):
+        # The previous leader may have shared the same fact without storing it.
+        may_be_unsaved = self.declaration.holds_facts and self.synchronizer.needs_comparison
+        if may_be_unsaved or self.declaration.differs_significantly(key, previous, encoded):
             self.synchronizer.mark_unsaved(key, previous)
         if self.declaration.writes is Writes.DEFERRED:
             self.deferred_change_count += 1

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -163,6 +163,16 @@ class CollectionRegistry:
 
         if any(map(is_awaited, self)):
             await self._run_for_each(lambda collection: self._flushes[collection](), is_awaited)
+
+    @asynccontextmanager
+    async def store_changes(self) -> AsyncIterator[None]:
+        """Store the deferred changes of the block when the block ends, without waiting for other collections."""
+        counts = self.count_changes()
+        yield
+        await self._run_for_each(
+            lambda collection: self._flushes[collection](),
+            lambda collection: collection.deferred_change_count > counts.get(collection, 0),
+        )
 
     async def flush(self) -> None:
         """Store all deferred changes, including observations."""

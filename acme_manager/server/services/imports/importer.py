@@ -123,7 +123,8 @@ class CertificateImporter:
         if options.preview:
             return result
         if current is not None and revocation_reason is RevocationReason.keyCompromise:
-            self.revoked.record_leaked_key(current)  # first, because this stays true if the import fails
+            async with self.revoked.store_facts():  # first, because no operation selects the key after the import
+                self.revoked.record_leaked_key(current)
         await self._store(stored, target)
         if current is not None and current.certificate.imported and result.previous_needs_revocation:
             report_unrevoked_import(target.id, current.certificate.serial)

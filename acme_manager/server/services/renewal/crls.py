@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, cast
 
@@ -39,6 +40,7 @@ from acme_manager.domain.renewal.plan import (
     get_validity_period,
 )
 from acme_manager.server.issuance.crl import CrlRevocation, fetch_crl, find_revoked_serials
+from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.renewal.crl_sources import CrlLookup, CrlSource, CrlSourceIndex, find_version
 from acme_manager.server.services.revocation.revoked_keys import require_new_key
@@ -322,7 +324,6 @@ class CrlRevocationChecker:
             return
         log = _log.bind(key=key, issuer=lookup.source.issuer, serial=version.certificate.serial, revoked=revocation.at)
         if revocation.key_compromised and not self.revoked.has_leaked_key(version):
-            self.revoked.record_leaked_key(version)
             log.error(
                 "certificate revoked by its CA because its private key is compromised; the key will not be used "
                 "again. Find out how the key leaked, and remove the key from every host",
@@ -332,7 +333,11 @@ class CrlRevocationChecker:
             log.warning(
                 "certificate revoked by its CA. Check that hosts get its replacement", leaked=revocation.key_compromised
             )
-        self.revoked.record_revocation(version)  # hosts may still serve the certificate after its renewal
+        with suppress(RevocationNotStored):  # without the serial number, a later check finds the revocation again
+            if revocation.key_compromised:
+                async with self.revoked.store_facts():
+                    self.revoked.record_leaked_key(version)
+            self.revoked.record_revocation(version)  # hosts may still serve the certificate after its renewal
         current = self.deps.state.certificates.get(key)
         if current is not None and current.fingerprint == lookup.fingerprint:
             self._schedule_replacement(current, revocation.at)

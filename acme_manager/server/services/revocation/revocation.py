@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import attrs
 import structlog
+import trio
 from msgspec.structs import replace
 
 from acme_manager.common.errors import (
@@ -39,6 +40,7 @@ from acme_manager.server.services.certificate_store.archive import (
 )
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.predecessors import PathHistory
+from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersionStore,
     LoadedVersion,
@@ -55,6 +57,8 @@ from acme_manager.server.services.revocation.unrevoked import (
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
+
+_KEY_STORAGE_TIMEOUT_SECONDS = 5.0  # the longest that storing a key's status delays the request to the CA
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -74,7 +78,8 @@ class Revoker:
         """Revoke a certificate at the CA that issued it, and return whether it was valid until then.
 
         `key_compromised` marks the private key as leaked, whatever `reason` says. Raises the errors of Issuer.revoke
-        and Cluster.confirm, StorageUnavailable, and IssuerUnavailable if the CA takes too long.
+        and Cluster.confirm, StorageUnavailable, and IssuerUnavailable if the CA takes too long. RevocationNotStored
+        means that the CA has revoked the certificate.
         """
         if not stored.cert:
             _log.warning(
@@ -84,10 +89,12 @@ class Revoker:
             )
             return False
         await self.deps.ring.confirm_leadership()
-        with suppress(Unavailable, InvalidRequest):
-            prevent_key_reuse(
-                self.deps, self.revoked, stored, leaked=key_compromised or reason == RevocationReason.keyCompromise
-            )
+        leaked = key_compromised or reason == RevocationReason.keyCompromise
+        is_key_status_stored = False
+        # The key goes first, because a revoked serial number makes the work look finished.
+        with trio.move_on_after(_KEY_STORAGE_TIMEOUT_SECONDS), suppress(RevocationNotStored):
+            await self.store_key_status(stored, leaked=leaked)
+            is_key_status_stored = True
         issuer = self.deps.issuers.get(stored.certificate.actual_issuer)
         timeout = self.deps.settings.common.cert_timeout
         timeout_error = IssuerUnavailable(
@@ -97,20 +104,36 @@ class Revoker:
         async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
             with raise_on_timeout(timeout, timeout_error) as scope:
                 was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
-            with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
+            with suppress(Unavailable, InvalidRequest):  # nodes must know, even if the following writes fail
                 self.revoked.record_revocation(stored)
+        if not is_key_status_stored:
+            await self.store_key_status(stored, leaked=leaked)
+        await self.store_revoked_serial(stored)
         with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
             await self.archive.discard(stored.certificate)
         self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
         return was_valid
+
+    async def store_key_status(self, stored: StoredCertificate, *, leaked: bool) -> None:
+        """Store what a revocation means for the certificate's key. Raises RevocationNotStored."""
+        async with self.revoked.store_facts():
+            with suppress(InvalidRequest):
+                prevent_key_reuse(self.deps, self.revoked, stored, leaked=leaked)
+
+    async def store_revoked_serial(self, stored: StoredCertificate) -> None:
+        """Store that the CA has revoked a certificate. Raises RevocationNotStored."""
+        async with self.revoked.store_facts():
+            with suppress(InvalidRequest):
+                self.revoked.record_revocation(stored)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RevocationService:
     """Revokes all valid versions of a certificate, whichever CA issued them.
 
-    Failed revocations are queued in `unrevoked`. Versions are destroyed only once each is revoked or queued: a leader
-    that dies earlier leaves them to the next leader, and CAs accept a second revocation.
+    Failed revocations are queued in `unrevoked`. Versions are destroyed only once each is revoked or queued, and
+    storage has the resulting facts: a leader that dies earlier leaves the versions to the next leader, and CAs accept a
+    second revocation. RevocationNotStored is raised only after the CAs were asked to revoke all versions.
     """
 
     deps: NodeDeps
@@ -236,8 +259,13 @@ class RevocationService:
         if not versions:
             return
         current, *others = versions
+        others = [version for version in others if version.info.serial != current.info.serial]
         if current.stored is not None:
-            await self.revoker.revoke(current.stored, reason)
+            try:
+                await self.revoker.revoke(current.stored, reason)
+            except RevocationNotStored:
+                await self._revoke_or_queue(id, others, reason)
+                raise
             if current.has_copy:
                 await self.unrevoked.remove_copy(id, current.info.serial)
         elif current.info.error:
@@ -245,9 +273,7 @@ class RevocationService:
                 f"the storage record of certificate '{id.key}' {current.info.error}. Restore the record from an "
                 "earlier version or a backup, then retry"
             )
-        await self._revoke_or_queue(
-            id, [version for version in others if version.info.serial != current.info.serial], reason
-        )
+        await self._revoke_or_queue(id, others, reason)
 
     async def save_copies_for_revocation(self, id: CertificateId, *, include_current: bool) -> None:
         """Save copies of a certificate's valid versions, so that they can still be revoked after their removal.
@@ -355,22 +381,45 @@ class RevocationService:
 
     async def _revoke_or_queue(self, id: CertificateId, versions: Sequence[LoadedVersion], reason: int | None) -> None:
         unavailable_issuers: dict[str, IssuerUnavailable] = {}  # not contacted again
+        storage_error = None
         # Changing labels adds a version with the same serial number.
-        for version in {candidate.info.serial: candidate for candidate in versions if candidate.info.valid}.values():
-            assert version.stored is not None, "it has facts"
-            issuer = version.info.issuer
-            if self.deps.issuers.is_manual(issuer):  # no retry could succeed
-                await self._save_copy_if_needed(version)
-                report_unrevoked_import(id, version.info.serial)
-                continue
-            error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
-            if isinstance(error, IssuerUnavailable):
-                unavailable_issuers[issuer] = error
-            if error is not None:
-                await self.unrevoked.queue_for_retry(version, reason, error)
-                await self.archiver.archive.discard(version.stored.certificate)
-            elif version.has_copy:
-                await self.unrevoked.remove_copy(id, version.info.serial)
+        by_serial = {version.info.serial: version for version in versions if version.info.revoked}
+        by_serial |= {version.info.serial: version for version in versions if version.info.valid}
+        for version in by_serial.values():
+            try:
+                await self._revoke_or_queue_version(id, version, reason, unavailable_issuers)
+            except RevocationNotStored as error:
+                storage_error = error
+        if storage_error is not None:
+            raise storage_error
+
+    async def _revoke_or_queue_version(
+        self,
+        id: CertificateId,
+        version: LoadedVersion,
+        reason: int | None,
+        unavailable_issuers: dict[str, IssuerUnavailable],
+    ) -> None:
+        assert version.stored is not None, "a valid or revoked version is readable"
+        leaked = reason == RevocationReason.keyCompromise
+        if not version.info.valid:  # an earlier attempt may have revoked the version without storing the facts
+            await self.revoker.store_key_status(version.stored, leaked=leaked)
+            await self.revoker.store_revoked_serial(version.stored)
+            return
+        issuer = version.info.issuer
+        if self.deps.issuers.is_manual(issuer):  # no retry could succeed
+            await self._save_copy_if_needed(version)
+            report_unrevoked_import(id, version.info.serial)
+            return
+        error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
+        if isinstance(error, IssuerUnavailable):
+            unavailable_issuers[issuer] = error
+        if error is not None:
+            await self.unrevoked.queue_for_retry(version, reason, error)
+            await self.revoker.store_key_status(version.stored, leaked=leaked)
+            await self.archiver.archive.discard(version.stored.certificate)
+        elif version.has_copy:
+            await self.unrevoked.remove_copy(id, version.info.serial)
 
     async def _try_revoke(self, stored: StoredCertificate, reason: int | None) -> AcmeManagerError | None:
         """Revoke a certificate. Return the error if the CA did not revoke it, otherwise None."""

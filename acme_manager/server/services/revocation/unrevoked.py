@@ -29,6 +29,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION
+from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
@@ -243,12 +244,15 @@ class UnrevokedCertificates:
         return info.valid
 
     async def _retry_revocation(self, key: str, version: LoadedVersion, unavailable_issuers: set[str]) -> bool:
-        """Ask the CA again to revoke a certificate, and return True if it did."""
+        """Ask the CA again to revoke a certificate, and return True if its copy is no longer needed."""
         assert version.stored is not None, "a copy always has its certificate"
         if version.info.issuer in unavailable_issuers:
             return False
         try:
             await self.revoke(version.stored, version.reason)
+        except RevocationNotStored:  # the collections report errors that last
+            self._schedule_retry(key, refused=False)
+            return False
         except REVOCATION_ERRORS as error:
             refused = is_revocation_refused(error)
             self._schedule_retry(key, refused=refused)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -13,10 +14,11 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.common.errors import InvalidRequest, IssuerUnavailable
+from acme_manager.common.errors import InvalidRequest, IssuerUnavailable, StorageUnavailable
 from acme_manager.common.ports.issuance import RenewalInfo
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS
 from acme_manager.server.services.renewal.crls import CrlRevocationChecker
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.services.bulk_operations.harness import open_operating
@@ -235,6 +237,20 @@ async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(
             fetched.clear()
             await trio.sleep(DAY)
         assert sorted(fetched) == [f"test {URL}/0", f"test {URL}/1"]
+
+
+async def test_key_compromise_is_found_again_until_the_key_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_renewing(ari=True) as renewing:
+        renewing.ca.crl_url = URL
+        first = await renewing.harness.certificates.request(ALICE, certificate_params())
+        crls = worker(renewing, lambda: renewing.ca.crl(first.cert, reason=x509.ReasonFlags.key_compromise), [])
+        with monkeypatch.context() as patch:
+            patch.setattr(renewing.harness.storage, "put", AsyncMock(side_effect=StorageUnavailable("timed out")))
+            await crls.run_once()
+        assert crls.deps.state.get_renewal_state(first.certificate).is_revoked
+        await renewing.harness.certificates.renew(first.certificate.id, "revoked")
+        assert (await crls.run_once())["revoked"] == 1
+        assert (await crls.deps.collections.open(COMPROMISED_KEYS).stored.read_all()).entries
 
 
 async def test_daily_check_covers_earlier_versions_and_reads_storage_once(monkeypatch: pytest.MonkeyPatch) -> None:
