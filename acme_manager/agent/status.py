@@ -259,7 +259,11 @@ def _summarize_destination_deliveries(
         return None
     if server_certificate is not None:
         deliveries = {name: delivery.of(server_certificate.fingerprint) for name, delivery in deliveries.items()}
-    pending = [f"{name}: {delivery.status_text}" for name, delivery in deliveries.items() if not delivery.verified]
+    pending = [
+        f"{name}: {delivery.status_text}"
+        for name, delivery in deliveries.items()
+        if delivery.chain_problem or not delivery.verified
+    ]
     return "; ".join(pending) or "yes"
 
 

@@ -6,6 +6,7 @@ has the fingerprints of the roots that were ever retired.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -26,7 +27,9 @@ from acme_manager.agent.root_selection import select_roots
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, LocalDeploymentState
 from acme_manager.common.net.system_roots import read_system_roots
+from acme_manager.common.util.concurrency import run_folder_io_in_thread
 from acme_manager.common.util.files import open_for_atomic_replace
+from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.host_report import MAX_CRLS
 from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expiry
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
@@ -185,6 +188,13 @@ def _parse_root_certificates(pem: str) -> Sequence[x509.Certificate]:
     except (ValueError, x509.InvalidVersion):
         return []
     return certificates if len(certificates) == pem.count("-----BEGIN") else []
+
+
+async def load_trust_store(certificate_dir: Path | None) -> TrustStore:
+    """Return the roots with which this host judges served certificates. The caller sets the timeout."""
+    return await run_folder_io_in_thread(
+        TrustStore, lambda: TrustStore(read_trusted_roots(certificate_dir)), timeout=math.inf
+    )
 
 
 def read_trusted_roots(certificate_dir: Path | None) -> Sequence[x509.Certificate]:

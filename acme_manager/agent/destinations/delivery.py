@@ -46,6 +46,7 @@ from acme_manager.agent.state.model import (
     DestinationDeliveryState,
     destination_delivery_key,
 )
+from acme_manager.agent.trust_store import load_trust_store
 from acme_manager.agent.verification.probe import (
     RELOAD_WAIT_SECONDS,
     TlsProbeResult,
@@ -415,7 +416,12 @@ async def _verify_destination(
         wait_seconds = RELOAD_WAIT_SECONDS if just_delivered else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             return await verify_served_certificate(
-                check, parts.certificate, name=configured.domain, retry_timeout=wait_seconds, now=context.server_time
+                check,
+                parts.fullchain,
+                name=configured.domain,
+                retry_timeout=wait_seconds,
+                now=context.server_time,
+                trust=await load_trust_store(context.common.certificate_dir),
             )
         return make_unverified_result(outcome.failure)
     if avoid_login or not await program.supports_action("verify"):
@@ -438,6 +444,8 @@ def _apply_probe_result(
         return delivery
     if probe_result.unverified:
         return delivery.not_verified(probe_result.message) if delivery.done else delivery
-    return delivery.with_verification_result(
-        probe_result.message, unix_now, serves_other_certificate=serves_other_certificate
-    )
+    if probe_result.ok:
+        # A broken chain is only reported: another delivery would have the same result, and may restart the device.
+        delivery = attrs.evolve(delivery, chain_problem=probe_result.message)
+    fault = "" if probe_result.ok else probe_result.message
+    return delivery.with_verification_result(fault, unix_now, serves_other_certificate=serves_other_certificate)

@@ -44,7 +44,9 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def status_text(self) -> str:
         """The result, as shown to users."""
-        return self.error or self.preview or self.unverified_reason or self.delivery.stage
+        return (
+            self.error or self.preview or self.unverified_reason or self.delivery.chain_problem or self.delivery.stage
+        )
 
     @property
     def error(self) -> str:

@@ -408,6 +408,7 @@ class DestinationDeliveryState:
     held_until: float = 0.0  # until when later destinations wait for this delivery
     unverified: str = ""  # why the last verification failed, although the certificate had been delivered
     unreachable: bool = False  # that verification failed because the `check` got no certificate
+    chain_problem: str = ""  # why clients reject the chain with which the destination serves the certificate
 
     @property
     def done(self) -> bool:
@@ -433,7 +434,7 @@ class DestinationDeliveryState:
             return self.why
         if self.stage is DeliveryStage.DELIVERED:
             return f"{self.stage}: {UNVERIFIED_DELIVERY_MESSAGE}"
-        return self.stage
+        return self.chain_problem or self.stage
 
     def of(self, fingerprint: str) -> DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""

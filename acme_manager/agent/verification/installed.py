@@ -7,8 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from cryptography import x509
-
 from acme_manager.agent.verification.evidence import EvidenceByIdentity, KnownPort
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -87,11 +85,6 @@ class InstalledCertificateIndex:
     def get_fingerprints(self, identities: Iterable[str]) -> frozenset[bytes]:
         """Return the fingerprints of installed certificates."""
         return frozenset(self.leaves[identity].fingerprint for identity in identities)
-
-    def list_issuing_roots(self) -> list[x509.Certificate]:
-        """Return the roots that have signed installed certificates directly. This host's clients must trust them."""
-        chains = {leaf.chain_pem for leaf in self.leaves.values() if leaf.lacks_intermediate and leaf.chain_pem}
-        return [root for chain in chains for root in x509.load_pem_x509_certificates(chain.encode())]
 
     def find_unmanaged_file(self, served: LeafCertificate) -> str:
         """Return the file of an unmanaged certificate, which may have been renewed since; empty if there is none."""

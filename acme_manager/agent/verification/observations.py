@@ -10,11 +10,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.sites import PortSites
+from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.certificates.verdict import REJECTION_CODES, Verdict
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
@@ -33,9 +36,9 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     leaf: LeafCertificate
     status: ServedNameStatus
+    verdict: Verdict
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
-    rejection: str = ""  # why clients reject the chain or dates of an unmanaged `leaf`
     shadowing: str = ""  # why another site answers for the name, and the fix
 
     @property
@@ -46,7 +49,12 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_rejected(self) -> bool:
         """Whether clients reject the certificate for another reason than its expiry."""
-        return self.status is ServedNameStatus.FOREIGN and (bool(self.rejection) or not self.leaf.can_serve(self.name))
+        return self.status is ServedNameStatus.FOREIGN and self.verdict.is_rejected
+
+    @property
+    def rejection(self) -> str:
+        """Why clients reject the certificate; empty if they accept it."""
+        return self.verdict.describe(REJECTION_CODES)
 
 
 @attrs.frozen
@@ -57,7 +65,7 @@ class PortAnswers:
     leaves_by_name: Mapping[str, Sequence[LeafCertificate]]
     required_names: Collection[str]  # the service is configured for these names
     installed: InstalledCertificateIndex
-    rejections: Mapping[LeafCertificate, str]
+    judge: CertificateJudge
     sites: PortSites
 
     def evaluate(self) -> Iterator[ServedCertificateObservation]:
@@ -122,19 +130,20 @@ class PortAnswers:
             return  # a reload can't help, and the caller reports the hidden certificate
         elif was_installed or (has_same_name and status is ServedNameStatus.OUTDATED):
             yield self._observe(identity, name, leaf, ServedNameStatus.OUTDATED)
-        elif is_required and (has_same_name or self.rejections.get(leaf) or not leaf.can_serve(name)):
+        elif is_required and (has_same_name or self.judge.judge(leaf, name).is_rejected):
             yield self._observe(identity, name, leaf, ServedNameStatus.FOREIGN)
 
     def _observe(
         self, identity: str, name: str, leaf: LeafCertificate, status: ServedNameStatus, **flags: bool
     ) -> ServedCertificateObservation:
+        verdict = self.judge.judge(leaf, name, self.installed.leaves[identity])
         return ServedCertificateObservation(
             identity=identity,
             listener=self.listener,
             name=name,
-            leaf=leaf,
+            leaf=replace(leaf, chain_fault=verdict.chain_fault),
             status=status,
-            rejection=self.rejections.get(leaf, ""),
+            verdict=verdict,
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             **flags,
         )

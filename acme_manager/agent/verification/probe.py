@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.tls_probe.advice import describe_check_failure
 from acme_manager.common.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, fetch_served_certificate, is_ip_address
+from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import (
     SINGLE_CERTIFICATE_PROTOCOLS,
@@ -27,8 +28,10 @@ from acme_manager.common.tls_probe.starttls import (
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS, TrustStore
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.host_report import (
     MISSING_CHAIN_WARNING,
@@ -71,6 +74,7 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     serial: str = ""  # lower-case hex without separators
     fingerprint: str = ""  # the server's, if it is not the expected one
     not_after: datetime | None = None
+    verdicts: tuple[Verdict, ...] = ()  # on the served certificates that have led to this result
 
     @property
     def is_failure(self) -> bool:
@@ -84,7 +88,7 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResult:
-    """Return the worst result, with all notes: an outage, else another fault, else a server that was not verified."""
+    """Return the worst result, with all notes and verdicts: an outage, another fault, or an unverified server."""
     worst = max(
         results,
         key=lambda result: (
@@ -104,7 +108,9 @@ def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResu
     broken_chain = next((result for result in results if result.lacks_chain), None)
     if broken_chain and not worst.lacks_chain:
         worst = replace(worst, message=f"{broken_chain.message}; {worst.message}")
-    return replace(worst, notes=tuple(dict.fromkeys(note for result in results for note in result.notes)))
+    notes = dict.fromkeys(note for result in results for note in result.notes)
+    verdicts = dict.fromkeys(verdict for result in results for verdict in result.verdicts)
+    return replace(worst, notes=tuple(notes), verdicts=tuple(verdicts))
 
 
 def make_unverified_result(reason: str) -> TlsProbeResult:
@@ -121,6 +127,8 @@ class _ProbeExpectation(msgspec.Struct, frozen=True, kw_only=True):
     site_names: Collection[str]  # must get a certificate that clients accept
     neighbors: Collection[LeafCertificate]
     now: datetime
+    judge: CertificateJudge
+    is_device: bool
 
 
 def list_hostnames_to_probe(names: Iterable[str]) -> list[str]:
@@ -153,7 +161,7 @@ def describe_skipped_names(server: object, names: Sequence[str]) -> str:
     return f"{server} was not asked for {format_truncated_name_list(names)}, to stay within its connection limits"
 
 
-async def verify_served_certificate(
+async def verify_served_certificate(  # noqa: PLR0913 most parameters are optional keywords
     check: ProbeTarget,
     expected: LeafCertificate | str,
     *,
@@ -162,6 +170,7 @@ async def verify_served_certificate(
     retry_timeout: float = RELOAD_WAIT_SECONDS,
     neighbors: Collection[LeafCertificate] = (),
     now: datetime | None = None,
+    trust: TrustStore = UNKNOWN_ROOTS,
     confirm: bool = False,
 ) -> TlsProbeResult:
     """Verify that a server serves the `expected` certificate (a leaf, or PEM), whose main name is `name`.
@@ -175,12 +184,14 @@ async def verify_served_certificate(
     site has another certificate, the result is "not verified".
 
     After a reload, servers may serve the old certificate for a moment, so the check is retried for up to
-    `retry_timeout` seconds. A missing chain is reported.
+    `retry_timeout` seconds. An incomplete chain is reported if the roots in `trust` are known.
 
     With `confirm`, a good result needs a series of good handshakes, because several servers may share the address.
     """
     leaf = LeafCertificate.from_pem_chain(expected) if isinstance(expected, str) else expected
-    expectation = _build_probe_expectation(check, leaf, name, site_names or (), neighbors, now or SystemClock().now())
+    expectation = _build_probe_expectation(
+        check, leaf, name, site_names, neighbors, now=now or SystemClock().now(), trust=trust
+    )
     deadline = trio.current_time() + retry_timeout
     delay = INITIAL_RETRY_DELAY_SECONDS
     while True:
@@ -217,15 +228,17 @@ def _build_probe_expectation(
     check: ProbeTarget,
     leaf: LeafCertificate,
     main_name: str,
-    site_names: Collection[str],
+    site_names: Collection[str] | None,
     neighbors: Collection[LeafCertificate],
+    *,
     now: datetime,
+    trust: TrustStore,
 ) -> _ProbeExpectation:
     neighbors = [neighbor for neighbor in neighbors if neighbor.fingerprint != leaf.fingerprint]
     taken_names = {name for neighbor in neighbors for name in neighbor.names}
     own_sites = {
         name
-        for name in site_names
+        for name in site_names or ()
         if name in leaf.names or (is_name_covered(leaf.names, name) and name not in taken_names)
     }
     names = list_hostnames_to_probe(leaf.names | own_sites)
@@ -250,7 +263,14 @@ def _build_probe_expectation(
     if check.protocol in SINGLE_CERTIFICATE_PROTOCOLS:
         names = names[:1]
     return _ProbeExpectation(
-        leaf=leaf, names=names, required_name=required_name, site_names=own_sites, neighbors=neighbors, now=now
+        leaf=leaf,
+        names=names,
+        required_name=required_name,
+        site_names=own_sites,
+        neighbors=neighbors,
+        now=now,
+        judge=CertificateJudge(trust, now, [leaf, *neighbors]),
+        is_device=site_names is None,
     )
 
 
@@ -318,9 +338,11 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
         result = _evaluate_served_certificate(check, name, served, expectation)
         if result.ok:
             successes[name] = result
-        elif is_site and result.status is ServedNameStatus.FOREIGN and not served.can_serve(name):
-            return replace(result, foreign=True)
-        elif name == expectation.required_name or _is_stale_certificate(served, result, expectation):
+        elif (
+            name == expectation.required_name
+            or (is_site and result.foreign)
+            or _is_stale_certificate(served, result, expectation)
+        ):
             return result
         else:
             failures.append(result)
@@ -388,13 +410,18 @@ def _evaluate_served_certificate(
 ) -> TlsProbeResult:
     expected = expectation.leaf
     status = classify_served_certificate(name, served, expected, expectation.now)
+    verdict = expectation.judge.judge(served, name, expected)
     if served.fingerprint == expected.fingerprint:
         if served.client_only:
-            return make_client_only_result(str(check), served)
-        message = expected.describe_missing_chain(served, check, expectation.now)
-        return TlsProbeResult(ok=True, status=status, message=message, serial=served.serial, not_after=served.ends)
-    foreign = not is_name_covered(served.names, name)
-    issued_for = f" (issued for {format_truncated_name_list(sorted(served.names))})" if foreign else ""
+            return replace(make_client_only_result(str(check), served), verdicts=(verdict,))
+        served = replace(served, chain_fault=verdict.chain_fault)
+        message = expected.describe_missing_chain(served, check, expectation.now, is_device=expectation.is_device)
+        return TlsProbeResult(
+            ok=True, status=status, message=message, serial=served.serial, not_after=served.ends, verdicts=(verdict,)
+        )
+    has_wrong_name = verdict.has(VerdictCode.WRONG_NAME)
+    is_rejected_site = name in expectation.site_names and status is ServedNameStatus.FOREIGN and verdict.is_rejected
+    issued_for = f" (issued for {format_truncated_name_list(sorted(served.names))})" if has_wrong_name else ""
     validity = "expired on" if status is ServedNameStatus.EXPIRED else "valid until"
     message = (
         f"{check} serves a different certificate for {name}{issued_for}: serial {served.serial}, {validity} "
@@ -402,10 +429,11 @@ def _evaluate_served_certificate(
     )
     return TlsProbeResult(
         ok=False,
-        foreign=foreign,
+        foreign=has_wrong_name or is_rejected_site,
         status=status,
         message=message,
         serial=served.serial,
         fingerprint=hash_pem_text(served.pem),
         not_after=served.ends,
+        verdicts=(verdict,),
     )

@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.server.report import get_reported_host_name
-from acme_manager.agent.trust_store import read_trusted_roots
+from acme_manager.agent.trust_store import load_trust_store
 from acme_manager.agent.verification.coverage import (
     CoverageGap,
     find_gaps_in_configurations,
@@ -35,13 +35,14 @@ from acme_manager.agent.verification.service_config import (
 from acme_manager.agent.verification.sites import HostSites, PortSites, locate_sites
 from acme_manager.agent.verification.web_servers import WebServerConfigCache
 from acme_manager.common.tls_probe.handshake import open_tcp_connection
+from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import (
     SINGLE_CERTIFICATE_PROTOCOLS,
 )
 from acme_manager.common.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT
-from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
-from acme_manager.domain.certificates.client_validation import TrustStore
+from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently, run_folder_io_in_thread
+from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.times import format_rfc3339
 
@@ -137,9 +138,11 @@ class LocalServiceProber:
             partial(self._prepare_probes, installed, expected), listening, max_concurrency=_MAX_CONCURRENCY
         )
         self._probes = {(probes.listener.service, probes.listener.endpoint): probes for probes in prepared if probes}
+        trust = await load_trust_store(installed.folder) if self._probes else UNKNOWN_ROOTS
+        judge = CertificateJudge(trust, installed.now, installed.leaves.values())
         with trio.move_on_at(deadline):
             await self._probe_ports(installed, list(self._probes.values()))
-        observations = self._evaluate_responses(installed, await self._validate_other_certificates(installed))
+        observations = await self._evaluate_responses(installed, judge)
         self.outdated_identities = frozenset(
             identity
             for identity in observations
@@ -207,25 +210,8 @@ class LocalServiceProber:
             for identity in await run_folder_io_in_thread("/etc", search, timeout=math.inf):
                 self.file_reads[service].setdefault(identity, 1)
 
-    async def _validate_other_certificates(self, installed: InstalledCertificateIndex) -> Mapping[LeafCertificate, str]:
-        """Return why clients reject each unmanaged certificate for a managed name; empty if they accept it."""
-        others = {
-            leaves[0]
-            for probes in self._probes.values()
-            for name, leaves in probes.leaves_by_name.items()
-            if leaves[0].can_serve(name)
-            and not installed.is_installed(leaves[0])
-            and installed.find_certificates_covering(name)
-        }
-
-        def validate() -> Mapping[LeafCertificate, str]:
-            trust = TrustStore([*read_trusted_roots(installed.folder), *installed.list_issuing_roots()])
-            return {leaf: leaf.describe_rejection(trust, installed.now) for leaf in others}
-
-        return await run_folder_io_in_thread(TrustStore, validate, timeout=math.inf) if others else {}
-
-    def _evaluate_responses(
-        self, installed: InstalledCertificateIndex, rejections: Mapping[LeafCertificate, str]
+    async def _evaluate_responses(
+        self, installed: InstalledCertificateIndex, judge: CertificateJudge
     ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
         """Return the observations by identity, and record what was not verified."""
         observations = defaultdict(list)
@@ -235,7 +221,8 @@ class LocalServiceProber:
         for probes in self._probes.values():
             listener = probes.listener
             sites = self._host.ports[listener]
-            observed = list(_collect_answers(probes, sites, installed, served, rejections).evaluate())
+            answers = _collect_answers(probes, sites, installed, served, judge)
+            observed = [observation async for observation in CooperativeIterator(answers.evaluate())]
             for observation in observed:
                 observations[observation.identity].append(observation)
             if observed or sites.has_tls or _is_well_known_tls_port(listener.port):  # other ports may have no TLS
@@ -369,7 +356,7 @@ def _collect_answers(
     sites: PortSites,
     installed: InstalledCertificateIndex,
     served: Collection[str],
-    rejections: Mapping[LeafCertificate, str],
+    judge: CertificateJudge,
 ) -> PortAnswers:
     """Return a port's answers with the names that the port must serve. Some port serves the certificates in `served`.
 
@@ -384,23 +371,26 @@ def _collect_answers(
     }
     if probes.target.protocol in SINGLE_CERTIFICATE_PROTOCOLS and leaves_by_name:
         leaves_by_name = dict.fromkeys([NO_NAME, *sorted(required_names)], leaves_by_name[NO_NAME])
-    required_names = required_names | _find_rejected_sni_names(leaves_by_name, sites, rejections)
-    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, rejections, sites)
+    required_names = required_names | _find_rejected_sni_names(leaves_by_name, sites, installed, judge)
+    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, judge, sites)
 
 
 def _find_rejected_sni_names(
-    leaves_by_name: Mapping[str, Sequence[LeafCertificate]], sites: PortSites, rejections: Mapping[LeafCertificate, str]
+    leaves_by_name: Mapping[str, Sequence[LeafCertificate]],
+    sites: PortSites,
+    installed: InstalledCertificateIndex,
+    judge: CertificateJudge,
 ) -> set[str]:
     """Return the names for which a web server selects a certificate of their own that clients reject.
 
     HAProxy needs no rule for such a name. The default certificate doesn't count, because it may be a placeholder.
     """
-    selectable = {leaf.fingerprint for leaf in sites.leaves}
+    selectable = {leaf.fingerprint for leaf in sites.leaves if not installed.is_installed(leaf)}
     selectable -= {leaf.fingerprint for leaf in leaves_by_name.get(NO_NAME, ())}
     return {
         name
         for name, (leaf, *_) in leaves_by_name.items()
-        if leaf.fingerprint in selectable and name in leaf.names and (rejections.get(leaf) or not leaf.can_serve(name))
+        if leaf.fingerprint in selectable and name in leaf.names and judge.judge(leaf, name).is_rejected
     }
 
 

@@ -25,7 +25,7 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.hook_command import HookCommand, run_hook_command
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
-from acme_manager.agent.trust_store import read_trusted_roots
+from acme_manager.agent.trust_store import load_trust_store
 from acme_manager.agent.verification.advice import (
     RELOAD_COMMAND,
     combine_observations_into_result,
@@ -366,6 +366,7 @@ class DeploymentVerifier:
                 name=certificate.domain,
                 retry_timeout=retry_timeout,
                 neighbors=neighbors,
+                trust=await load_trust_store(common.certificate_dir),
                 confirm=certificate.identity in changed or bool(known.check_failures),
                 now=now,
             )
@@ -465,6 +466,9 @@ class DeploymentVerifier:
             observed_result = await combine_observations_into_result(
                 observed, leaf, now, gaps, reload_failed=identity in failed_reloads
             )
+            if observed_result is not None:
+                verdicts = dict.fromkeys(observation.verdict for observation in observed)
+                observed_result = replace(observed_result, verdicts=tuple(verdicts))
             result = known.conclude(observed_result, now.timestamp())
             evidence[identity] = replace(known, host_failure=result if result and result.is_failure else None)
             if result is not None:
@@ -541,7 +545,7 @@ def _read_installed_leaf(common: CommonSection, identity: str) -> LeafCertificat
     """Return an installed certificate with its chain. Blocks. Raises OSError and ValueError."""
     paths = get_certificate_paths(common, identity)
     pem = paths.certificate.read_text() + (paths.chain.read_text() if paths.chain.exists() else "")
-    return LeafCertificate.from_pem_chain(pem, partial(read_trusted_roots, common.certificate_dir))
+    return LeafCertificate.from_pem_chain(pem)
 
 
 def _describe_silent_service(known: CertificateEvidence, gaps: Sequence[CoverageGap], now: datetime) -> str:

@@ -1,1 +1,1 @@
-"""Fetches the certificate that a TLS server presents, also after STARTTLS, without judging the certificate."""
+"""Fetches the certificate that a TLS server presents, also after STARTTLS, and judges the certificate."""

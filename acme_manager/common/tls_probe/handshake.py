@@ -12,7 +12,7 @@ import ssl
 import subprocess
 import sys
 from _ssl import ENCODING_DER
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from ipaddress import ip_address
@@ -72,14 +72,14 @@ async def fetch_leaf_by_handshake(
             raise
     else:
         await close_session_gracefully(tls, protocol)
-    der, *chain = (certificate.public_bytes(ENCODING_DER) for certificate in get_chain())
-    leaf = x509.load_der_x509_certificate(der)
-    chain_pem = "".join(map(ssl.DER_cert_to_PEM_cert, chain))
-    return replace(
-        LeafCertificate.from_certificate(leaf),
-        lacks_intermediate=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain),
-        chain_pem=chain_pem,
-    )
+    return _parse_sent_chain([certificate.public_bytes(ENCODING_DER) for certificate in get_chain()])
+
+
+def _parse_sent_chain(chain: Sequence[bytes]) -> LeafCertificate:
+    """Return the leaf of a chain in DER. The other certificates are kept as they are, even if they are malformed."""
+    leaf_der, *ca_ders = chain
+    leaf = LeafCertificate.from_certificate(x509.load_der_x509_certificate(leaf_der))
+    return replace(leaf, chain_pem="".join(map(ssl.DER_cert_to_PEM_cert, ca_ders)))
 
 
 async def fetch_leaf_for_key_type_in_subprocess(
@@ -101,9 +101,8 @@ async def fetch_leaf_for_key_type_in_subprocess(
             pass_fds=files.descriptors,
             check=False,
         )
-    leaf = (
-        LeafCertificate.from_certificate(x509.load_der_x509_certificate(completed.stdout)) if completed.stdout else None
-    )
+    chain = [bytes.fromhex(line) for line in completed.stdout.decode().splitlines()]
+    leaf = _parse_sent_chain(chain) if chain else None
     if completed.returncode or (leaf is not None and leaf.key_type != key_type):
         raise OSError(f"{program.name} could not request the {key_type} certificate")
     return leaf

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from datetime import datetime
 
 from cryptography import x509
@@ -12,8 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
-from acme_manager.domain.certificates.client_validation import DefectKind, TrustStore, is_issued_by, validate_as_client
-from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.verdict import Fault, VerdictCode
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
@@ -31,6 +29,7 @@ _CHAIN_NOT_INSTALLED_MESSAGE = (
     "too: get a version with its chain from the CA. If a root has signed the certificate directly, add that root to "
     "this host's trust store"
 )
+_DEVICE_CHAIN_ADVICE = "Many clients reject the connection: install all CA certificates of the chain on the destination"
 _EXPIRED_CHAIN_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, and sends an expired version of that CA certificate instead. Reload the service, and "
     "check that the service uses the chain in certificate_dir. If that chain has expired too, renew the certificate"
@@ -41,8 +40,8 @@ class LeafCertificate(CertificateProperties, frozen=True):
     """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
 
     pem: str = ""
-    chain_pem: str = ""  # the certificates after the leaf; if installed: only those of its issuer
-    lacks_intermediate: bool = False  # served without its issuer's certificate; if installed: needs none
+    chain_pem: str = ""  # all certificates after the leaf, as they were sent or installed
+    chain_fault: Fault | None = None  # from the verdict on a served certificate
     client_only: bool = False  # its extended key usage excludes servers
 
     @classmethod
@@ -62,25 +61,11 @@ class LeafCertificate(CertificateProperties, frozen=True):
         )
 
     @classmethod
-    def from_pem_chain(
-        cls, pem: str, read_roots: Callable[[], Iterable[x509.Certificate]] | None = None
-    ) -> LeafCertificate:
-        """Return the leaf for an installed certificate with its chain (PEM). Raises ValueError.
-
-        If the chain lacks the issuer, the roots from `read_roots` decide whether clients need an intermediate.
-        """
-        chain = x509.load_pem_x509_certificates(pem.encode())
-        leaf = chain[0]
-        issuers = [ca for ca in chain if ca.subject == leaf.issuer]
-        if issuers or read_roots is None:
-            is_issued_by_root = all(ca.issuer == ca.subject for ca in issuers)
-        else:
-            is_issued_by_root = any(root.subject == leaf.issuer and is_issued_by(leaf, root) for root in read_roots())
-        return replace(
-            cls.from_certificate(leaf),
-            lacks_intermediate=is_issued_by_root,
-            chain_pem="".join(ca.public_bytes(Encoding.PEM).decode() for ca in issuers),
-        )
+    def from_pem_chain(cls, pem: str) -> LeafCertificate:
+        """Return the leaf for a certificate that is followed by its chain (PEM). Raises ValueError."""
+        leaf, *cas = dict.fromkeys(x509.load_pem_x509_certificates(pem.encode()))
+        chain_pem = "".join(ca.public_bytes(Encoding.PEM).decode() for ca in cas)
+        return replace(cls.from_certificate(leaf), chain_pem=chain_pem)
 
     @property
     def wildcards(self) -> list[str]:
@@ -91,39 +76,16 @@ class LeafCertificate(CertificateProperties, frozen=True):
         """Return False if clients reject this certificate for a name, whatever its dates and chain are."""
         return is_name_covered(self.names, name) and not (self.self_signed or self.client_only)
 
-    def describe_rejection(self, trust: TrustStore, now: datetime) -> str:
-        """Return why clients reject the dates or chain of this served certificate, or else "".
-
-        A chain that lacks only its root is accepted, because clients may have roots that this host lacks.
-        """
-        if not self.pem:
+    def describe_missing_chain(
+        self, served: LeafCertificate, server: object, now: datetime, *, is_device: bool = False
+    ) -> str:
+        """Describe the `chain_fault` with which `server` serves this installed certificate; empty without a fault."""
+        if served.chain_fault is None or self.ends <= now:  # an expired certificate needs a renewal first
             return ""
-        try:
-            chain = x509.load_pem_x509_certificates((self.pem + self.chain_pem).encode())
-            verdict = validate_as_client(chain, now, trust=trust)
-        except UNREADABLE_X509:
-            return "its chain can't be read"
-        if len(verdict.path) == 1:
-            return verdict.describe_defects()
-        return verdict.describe_defects(set(DefectKind) - {DefectKind.UNTRUSTED})
-
-    def describe_missing_chain(self, served: LeafCertificate, server: object, now: datetime) -> str:
-        """Return the problem if `server` serves this installed certificate without a valid intermediate, or else ""."""
-        if self.lacks_intermediate or self.ends <= now:  # an expired certificate needs a renewal first
-            return ""
-        is_missing = served.lacks_intermediate
-        if served.chain_pem:
-            try:
-                chain = x509.load_pem_x509_certificates((served.pem + served.chain_pem).encode())
-                verdict = validate_as_client(chain, now)
-            except UNREADABLE_X509:
-                is_missing = True
-            else:
-                if verdict.describe_defects({DefectKind.CA_EXPIRED}):
-                    return f"{server} {_EXPIRED_CHAIN_MESSAGE}"
-                is_missing = len(verdict.path) == 1
-        if not is_missing:
-            return ""
+        if is_device and self.chain_pem:
+            return f"{server} {MISSING_CHAIN_WARNING} ({served.chain_fault.reason}). {_DEVICE_CHAIN_ADVICE}"
+        if served.chain_fault.code is VerdictCode.CHAIN_EXPIRED:
+            return f"{server} {_EXPIRED_CHAIN_MESSAGE}"
         return f"{server} {_MISSING_CHAIN_MESSAGE if self.chain_pem else _CHAIN_NOT_INSTALLED_MESSAGE}"
 
 

@@ -132,7 +132,7 @@ def validate_as_client(
 
     Raises one of UNREADABLE_X509 for a malformed certificate.
     """
-    leaf_defects = [*_check_dates(chain[0], now, is_leaf=True), *_check_names(chain[0], names)]
+    leaf_defects = [*_check_dates(chain[0], now, is_leaf=True), *check_names(chain[0], names)]
     if find_x509_extension(chain[0], x509.PrecertPoison) is not None:
         reason = "the certificate is only a precertificate for Certificate Transparency logs"
         leaf_defects.append(CertificateDefect(DefectKind.PRECERTIFICATE, reason))
@@ -263,7 +263,7 @@ def _check_signing_rights(path: CertificationPath) -> Iterator[CertificateDefect
             yield CertificateDefect(DefectKind.INVALID_CA, reason)
 
 
-def _check_names(leaf: x509.Certificate, names: Collection[Identifier]) -> Iterator[CertificateDefect]:
+def check_names(leaf: x509.Certificate, names: Collection[Identifier]) -> Iterator[CertificateDefect]:
     """Look for each name among the alternative names of the same type. Clients ignore the common name (RFC 9525)."""
     alternative_names = set(list_subject_alternative_names(leaf))
     domains = {name.value.lower() for name in alternative_names if isinstance(name, x509.DNSName)}
@@ -282,5 +282,10 @@ def _build_forbidden_name_defect(name: str) -> CertificateDefect:
     return CertificateDefect(DefectKind.NAME_NOT_PERMITTED, reason, normalize_name(name))
 
 
+def format_ca_name(name: x509.Name) -> str:
+    """Return a distinguished name as in RFC 4514, with a limited length."""
+    return truncate_text(name.rfc4514_string(), _MAX_CA_NAME_CHARACTERS)
+
+
 def _quote(name: x509.Name) -> str:
-    return repr(truncate_text(name.rfc4514_string(), _MAX_CA_NAME_CHARACTERS))
+    return repr(format_ca_name(name))

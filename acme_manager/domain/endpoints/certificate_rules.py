@@ -1,4 +1,4 @@
-"""Finds the problems of the certificate that an endpoint serves at one address."""
+"""Turns the verdict on a served certificate, and the records of that certificate, into problems of an endpoint."""
 
 from __future__ import annotations
 
@@ -6,26 +6,28 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 import msgspec
-from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.client_validation import ClientVerdict, DefectKind
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
-from acme_manager.domain.certificates.keys import has_purpose
 from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.endpoints.state import MISSING_CERTIFICATE_PREFIX, EndpointProblem, EndpointProblemCode
 from acme_manager.domain.health.reasons import compute_expiry_warning_time
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds, to_unix_milliseconds
 
 _MAX_DEPLOYMENT_PERIOD = timedelta(days=1)
-_REJECTION_DEFECTS = frozenset(DefectKind) - {DefectKind.EXPIRED, DefectKind.CA_EXPIRED, DefectKind.UNTRUSTED}
+_NAME_CODES = frozenset({VerdictCode.WRONG_NAME, VerdictCode.COMMON_NAME_ONLY})
+_INVALID_CODES = _NAME_CODES | {VerdictCode.REVOKED, VerdictCode.INVALID, VerdictCode.CHAIN_INVALID}
+_TRUST_CODES = frozenset(
+    {VerdictCode.SELF_SIGNED, VerdictCode.ROOT_RETIRED, VerdictCode.CHAIN_INCOMPLETE, VerdictCode.UNKNOWN_ROOT}
+)
 
 
 class ServedChain(msgspec.Struct, frozen=True, kw_only=True):
     """What the server knows about a served certificate."""
 
-    verdict: ClientVerdict
+    verdict: Verdict
     managed: Certificate | None = None  # the record of which the certificate is a version
     expected: Certificate | None = None  # the record that the endpoint must serve
     is_revoked: bool = False  # through this server
@@ -34,7 +36,7 @@ class ServedChain(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def serial(self) -> str:
         """The serial number in lower-case hex."""
-        return f"{self.verdict.path[0].serial_number:x}"
+        return self.verdict.serial
 
     @property
     def record(self) -> Certificate | None:
@@ -70,14 +72,13 @@ def build_missing_certificate_problem(expected_key: str) -> EndpointProblem:
 
 
 def _check_expiry(served: ServedChain, now: datetime) -> Iterator[EndpointProblem]:
-    first = served.verdict.first_to_expire
-    expiry = first.not_valid_after_utc
+    expiry = served.verdict.path_not_after
     warning_at = compute_expiry_warning_time(
-        first.not_valid_before_utc.timestamp(), expiry.timestamp(), is_managed=served.managed is not None
+        served.verdict.path_not_before.timestamp(), expiry.timestamp(), is_managed=served.managed is not None
     )
     if now.timestamp() < warning_at:
         return
-    is_leaf = first == served.verdict.path[0]
+    is_leaf = expiry == served.verdict.not_after
     subject = "the certificate" if is_leaf else "a CA certificate in the chain"
     verb = "expired" if expiry <= now else "expires"
     yield EndpointProblem(
@@ -89,10 +90,10 @@ def _check_expiry(served: ServedChain, now: datetime) -> Iterator[EndpointProble
 
 
 def _check_rejection(served: ServedChain) -> Iterator[EndpointProblem]:
-    reason = "the certificate is revoked" if served.is_revoked else served.verdict.describe_defects(_REJECTION_DEFECTS)
+    reason = "the certificate is revoked" if served.is_revoked else served.verdict.describe(_INVALID_CODES)
     if reason:
         # A service sends its default certificate for an unknown name. The clients of that certificate are unaffected.
-        has_wrong_name = bool(served.verdict.describe_defects({DefectKind.NAME_MISMATCH}))
+        has_wrong_name = served.verdict.has(*_NAME_CODES)
         affected = served.expected if has_wrong_name and not served.is_revoked else served.record
         yield EndpointProblem(
             code=EndpointProblemCode.REJECTED,
@@ -107,22 +108,23 @@ def _check_trust(served: ServedChain) -> Iterator[EndpointProblem]:
 
     A retired root is an outage, and needs a new certificate: nobody should be advised to trust that root again.
     """
-    reason = served.verdict.describe_defects({DefectKind.UNTRUSTED})
+    reason = served.verdict.describe(_TRUST_CODES)
     if reason:
-        is_root_retired = any(defect.is_root_retired for defect in served.verdict.defects)
+        is_root_retired = served.verdict.has(VerdictCode.ROOT_RETIRED)
         yield EndpointProblem(
             code=EndpointProblemCode.REJECTED if is_root_retired else EndpointProblemCode.UNTRUSTED,
             reason=sanitize_audit_text(reason),
-            is_outage=is_root_retired or len(served.verdict.path) == 1,
+            is_outage=not served.verdict.has(VerdictCode.UNKNOWN_ROOT),
             certificate=_get_record_key(served),
         )
 
 
 def _check_purpose(served: ServedChain) -> Iterator[EndpointProblem]:
-    if not has_purpose(served.verdict.path[0], ExtendedKeyUsageOID.SERVER_AUTH):
+    reason = served.verdict.describe({VerdictCode.NOT_FOR_SERVERS})
+    if reason:
         yield EndpointProblem(
             code=EndpointProblemCode.REJECTED,
-            reason="the certificate is not valid for TLS servers: its extended key usage lacks serverAuth",
+            reason=reason,
             is_outage=True,
             certificate=served.expected.key if served.expected else "",
         )
@@ -141,7 +143,7 @@ def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProbl
         return
     if record.acme_account and served.serial in find_previous_serials_in_use(record, to_unix_milliseconds(now)):
         return  # several ACME clients can share a record, and each client renews its own certificate
-    expiry = served.verdict.path[0].not_valid_after_utc
+    expiry = served.verdict.not_after
     issued_at = from_unix_milliseconds(record.issued_at)
     if now < issued_at + min(_MAX_DEPLOYMENT_PERIOD, (expiry - issued_at) / 2):
         return

@@ -381,7 +381,7 @@ def make_services(
         catalogue=catalogue,
         certificates=lifecycle,
         search=build_search_services(deps, lifecycle, audit),
-        endpoints=build_endpoint_services(deps, endpoints, activity.discovery, private_cas),
+        endpoints=build_endpoint_services(deps, endpoints, activity.discovery, private_cas, issuing.store),
         health=health,
         hosts=hosts,
         limits=limits,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 
 import structlog
 import trio
@@ -11,14 +12,16 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec.structs import replace
 from prometheus_client import Counter
 
-from acme_manager.common.errors import InvalidRequest, RateLimited
+from acme_manager.common.errors import AcmeManagerError, InvalidRequest, RateLimited
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.concurrency import compute_in_thread
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.client_validation import DefectKind
+from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id, extract_leaf_public_key
-from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
+from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     ENDPOINT_REPORTER,
@@ -45,6 +48,7 @@ from acme_manager.domain.endpoints.state import (
     record_check,
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
@@ -54,6 +58,7 @@ from acme_manager.server.services.state.tables import LazyCertificateIndex
 
 _log = structlog.get_logger(__name__)
 
+_STORAGE_TIMEOUT_SECONDS = 5.0
 _MAX_SERIAL_BITS = 512  # RFC 5280 allows 160
 _UNREADABLE_CA = "the chain was not validated, because the roots of its private CA can't be read: check the issuer"
 
@@ -62,12 +67,18 @@ class EndpointCheckRecorder:
     """Turns probe reports into endpoint states and discovered certificates. Runs on the leader."""
 
     def __init__(
-        self, deps: NodeDeps, registry: EndpointRegistry, trust: EndpointTrustLoader, discovery: DiscoveryInventory
+        self,
+        deps: NodeDeps,
+        registry: EndpointRegistry,
+        trust: EndpointTrustLoader,
+        discovery: DiscoveryInventory,
+        certificates: CertificateStore,
     ) -> None:
         self._deps = deps
         self._registry = registry
         self._trust = trust
         self._discovery = discovery
+        self._certificates = certificates
         self._revoked = RevokedSerials(deps)
         self._by_names = LazyCertificateIndex(
             deps.state.certificates,
@@ -125,15 +136,12 @@ class EndpointCheckRecorder:
         if chain[0].serial_number.bit_length() > _MAX_SERIAL_BITS:
             raise ValueError("the serial number is too long")
         fields = extract_discovery_fields(chain[0])
-        names = () if endpoint.allow_untrusted else (parse_identifier(endpoint.requested_name),)
-        async with self._validating:
-            # The peer chooses the keys and their cost.
-            verdict = await compute_in_thread(trust.validate, chain, names, now)
         managed = await self._find_managed_certificate(endpoint.owner, chain[0])
+        verdict = await self._judge(endpoint, pem, trust, managed)
         issuers = {managed.issuer, managed.actual_issuer, managed.next_issuer} if managed else set()
         authority = compute_ari_certificate_id(pem).partition(".")[0]
         is_revoked = self._deps.state.serials.look_up(fields["serial"], authority=authority).is_revoked
-        if managed is None and (is_revoked or verdict.describe_defects({DefectKind.REVOKED})):
+        if managed is None and (is_revoked or verdict.has(VerdictCode.REVOKED)):
             managed = await self._find_replacement(endpoint, chain[0])
         served = ServedChain(
             verdict=verdict,
@@ -156,6 +164,29 @@ class EndpointCheckRecorder:
             allow_untrusted = True
             result = replace(result, error=_UNREADABLE_CA)
         return result, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+
+    async def _judge(
+        self, endpoint: MonitoredEndpoint, pem: str, trust: EndpointTrust, managed: Certificate | None
+    ) -> Verdict:
+        """Judge a chain. Storage is read only if the chain of a managed certificate reaches no trusted root."""
+        name = "" if endpoint.allow_untrusted else endpoint.requested_name
+
+        async def judge_in_thread(issued: Sequence[LeafCertificate]) -> Verdict:
+            async with self._validating:  # the peer chooses the keys and their cost
+                return await compute_in_thread(trust.judge, pem, name, self._deps.clock.now(), issued)
+
+        verdict = await judge_in_thread(())
+        lacks_root = verdict.has(VerdictCode.UNKNOWN_ROOT, VerdictCode.CHAIN_INCOMPLETE)
+        if lacks_root and managed is not None and not endpoint.allow_untrusted:
+            return await judge_in_thread(await self._read_issued_chain(managed))
+        return verdict
+
+    async def _read_issued_chain(self, managed: Certificate) -> Sequence[LeafCertificate]:
+        """Return the current version with its chain; nothing if storage fails, which has an alert of its own."""
+        with trio.move_on_after(_STORAGE_TIMEOUT_SECONDS), suppress(AcmeManagerError, ValueError):
+            stored = await self._certificates.read(managed.id)
+            return [LeafCertificate.from_pem_chain(PemBundle.from_stored_certificate(stored).fullchain)]
+        return ()
 
     def _has_leaked_key(self, pem: str, serial: str, managed: Certificate | None) -> bool:
         holder = managed if managed is not None and has_current_serial(managed, serial) else None

@@ -16,9 +16,11 @@ from cryptography import x509
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.net.system_roots import read_system_roots
 from acme_manager.common.net.tls import get_trust_store_fingerprint
+from acme_manager.common.tls_probe.judge import CertificateJudge
+from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.pki_files import PkiFile, PkiFileError
-from acme_manager.domain.certificates.client_validation import ClientVerdict, TrustStore, validate_as_client
-from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.certificates.client_validation import TrustStore, validate_as_client
+from acme_manager.domain.certificates.verdict import Verdict
 from acme_manager.server.services.private_ca.administration import PrivateCaService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -35,15 +37,18 @@ class EndpointTrust(msgspec.Struct, frozen=True, kw_only=True):
     private_cas: Sequence[TrustStore]
     unreadable_issuers: Collection[str]
 
-    def validate(
-        self, chain: Sequence[x509.Certificate], names: Collection[Identifier], now: datetime
-    ) -> ClientVerdict:
-        """Validate a chain with the private CA that has issued it, or else with the other roots."""
+    def judge(self, pem: str, name: str, now: datetime, issued: Collection[LeafCertificate] = ()) -> Verdict:
+        """Judge a served chain. `issued` is as for CertificateJudge. Raises one of UNREADABLE_X509."""
+        completed_pem = pem + "".join(leaf.chain_pem for leaf in issued)
+        trust = self._select_trust_store(x509.load_pem_x509_certificates(completed_pem.encode()), now)
+        return CertificateJudge(trust, now, issued).judge(LeafCertificate.from_pem_chain(pem), name)
+
+    def _select_trust_store(self, chain: Sequence[x509.Certificate], now: datetime) -> TrustStore:
+        """Return the trust store of the private CA that has issued a chain, or else the other roots."""
         for trust in self.private_cas:
-            verdict = validate_as_client(chain, now, names=names, trust=trust)
-            if verdict.path[-1] in trust.roots | trust.retired_roots:
-                return verdict
-        return validate_as_client(chain, now, names=names, trust=self.roots)
+            if validate_as_client(chain, now, trust=trust).path[-1] in trust.roots | trust.retired_roots:
+                return trust
+        return self.roots
 
 
 class EndpointTrustLoader:

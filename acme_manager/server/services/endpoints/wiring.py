@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.budget import CheckBudget
 from acme_manager.server.services.endpoints.checker import EndpointChecker
@@ -31,13 +32,17 @@ class EndpointServices:
 
 
 def build_endpoint_services(
-    deps: NodeDeps, registry: EndpointRegistry, discovery: DiscoveryInventory, private_cas: PrivateCaService
+    deps: NodeDeps,
+    registry: EndpointRegistry,
+    discovery: DiscoveryInventory,
+    private_cas: PrivateCaService,
+    certificates: CertificateStore,
 ) -> EndpointServices:
     """Build the services, and register their background tasks."""
     tasks = deps.tasks
     budget = CheckBudget()
     trust = EndpointTrustLoader(deps, private_cas)
-    recorder = EndpointCheckRecorder(deps, registry, trust, discovery)
+    recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates)
     checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust))
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     deps.context.registry.register(EndpointMetrics(registry))

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.agent import trust_store
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
@@ -101,7 +102,9 @@ async def test_verification_agrees_with_openssl(
     chance = random.Random(seed)
     ca_file = tmp_path / "ca.pem"
     ca_file.write_text(issue((), CA, (-100, 100), self_signed=True))
-    monkeypatch.setattr(services, "read_trusted_roots", lambda _: x509.load_pem_x509_certificates(ca_file.read_bytes()))
+    monkeypatch.setattr(
+        trust_store, "read_trusted_roots", lambda _: x509.load_pem_x509_certificates(ca_file.read_bytes())
+    )
     outcomes = Counter[ServedNameStatus]()
     for _ in range(cases):
         installed_pem, served_pem, key_type = random_case(chance)

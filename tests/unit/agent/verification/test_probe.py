@@ -7,7 +7,6 @@ import ssl
 from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +15,6 @@ import trustme
 
 from acme_manager.agent.verification.probe import TlsProbeResult, verify_served_certificate
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.tls_probe.handshake import fetch_served_certificate as probe_look
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.common.util.clock import SystemClock
@@ -282,19 +280,6 @@ async def test_server_requiring_a_client_certificate_can_be_probed(version: ssl.
         assert (await run_probe(at, "", pem(server_leaf))).ok
         served = await run_probe(at, "", pem(leaf()))
         assert "serves a different certificate" in served.message
-
-
-async def test_previous_intermediate_is_not_accepted(tmp_path: Path) -> None:
-    ours, before = (authority().create_child_ca() for _ in range(2))
-    served, alone = ours.issue_cert("example.test"), []
-    certificate, now = (each.bytes() for each in served.cert_chain_pems)
-    for sent in (now, before.cert_pem.bytes()):
-        file, tls = tmp_path / "sent.pem", context()
-        file.write_bytes(served.private_key_pem.bytes() + certificate + sent)
-        tls.load_cert_chain(file)
-        async with server(tls) as at:
-            alone.append((await probe_look(at, "example.test")).lacks_intermediate)
-    assert alone == [False, True]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from datetime import timedelta
 import attrs
 import pytest
 import trio
+from cryptography import x509
 from msgspec.structs import replace
 from trio.testing import MockClock
 
@@ -27,6 +28,10 @@ from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import INTERMEDIATE, ROOT
 from tests.unit.agent.verification.samples import DOVECOT, NGINX, NOW, SHOP, WILDCARD, leaf, named
 from tests.unit.domain.discovery.samples import make_certificate
+
+
+def without_chain(certificate: LeafCertificate) -> LeafCertificate:
+    return replace(certificate, pem=to_pem(INTERMEDIATE.issue(*map(x509.DNSName, certificate.names))))
 
 
 @attrs.define
@@ -213,9 +218,9 @@ async def test_port_without_a_certificate_is_probed_with_backoff(host: Host, aut
 async def test_service_without_a_chain_is_probed_again_after_a_possible_change(host: Host) -> None:
     async def lacks() -> list[bool]:
         results = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www")}, {}, NOW))
-        return [result.leaf.lacks_intermediate for result in results["www"]]
+        return [result.verdict.is_rejected for result in results["www"]]
 
-    host.serve(NGINX, 443, **{"": leaf("other"), "www": replace(leaf("www"), lacks_intermediate=True)})
+    host.serve(NGINX, 443, **{"": leaf("other"), "www": without_chain(leaf("www"))})
     assert [await lacks(), await lacks()] == [[True], [True]]
     host.serve(NGINX, 443, 8, **{"": leaf("other"), "www": leaf("www")})
     assert await lacks() == [False]
@@ -336,7 +341,7 @@ async def test_outdated_service_hides_no_outage(host: Host) -> None:
     host.serve(DOVECOT, 993, **{"": named("*.example.test")})
     host.serve(NGINX, 443, **{"": named("other.test")})
     assert (await conclude(host, WILDCARD))[0] == "outage"
-    host.serve(NGINX, 443, **{"": replace(WILDCARD, lacks_intermediate=True)})
+    host.serve(NGINX, 443, **{"": without_chain(WILDCARD)})
     assert f"{SHOP}, nginx sends the certificate without its intermediate" in (await conclude(host, WILDCARD))[1]
 
 
@@ -514,14 +519,17 @@ def test_failed_check_gets_the_advice_for_the_same_certificate(serial: str, mess
 
 
 @pytest.mark.parametrize(
-    ("self_signed", "rejection", "is_default", "is_fault"),
-    [(True, "", False, True), (False, "no issuer", False, True), (False, "", False, False), (True, "", True, False)],
+    ("own", "is_default", "is_fault"),
+    [
+        (named(SHOP, self_signed=True), False, True),
+        (without_chain(named(SHOP)), False, True),
+        (named(SHOP), False, False),
+        (named(SHOP, self_signed=True), True, False),
+    ],
 )
 async def test_certificate_that_only_sni_selects_must_be_valid(
-    host: Host, monkeypatch: pytest.MonkeyPatch, self_signed: bool, rejection: str, is_default: bool, is_fault: bool
+    host: Host, own: LeafCertificate, is_default: bool, is_fault: bool
 ) -> None:
-    monkeypatch.setattr(LeafCertificate, "describe_rejection", lambda *_: rejection)
-    own = named(SHOP, self_signed=self_signed)
     host.site_leaves = {WILDCARD, own}
     host.serve(NGINX, 443, **{"": own if is_default else WILDCARD, "*.example.test": WILDCARD, SHOP: own})
     assert await host.old(ours=WILDCARD) == {"ours": [443] if is_fault else []}

@@ -48,7 +48,7 @@ async def test_outdated_service_is_reported_in_every_output(host: Host, monkeypa
     served: list[str] = []
 
     async def fetch_served(*_: object) -> LeafCertificate:
-        return LeafCertificate.from_certificate(x509.load_pem_x509_certificate(served[-1].encode()))
+        return LeafCertificate.from_pem_chain(served[-1] + host.text("ca/mail.example.com.ca.crt"))
 
     def metric() -> float | None:
         labels = {"issuer": "ca", "name": "", "domain": "mail.example.com"}
