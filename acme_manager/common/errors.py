@@ -254,6 +254,10 @@ class NotAuthenticated(AccessDenied):
     """The caller could not be identified."""
 
 
+class TokenExpired(NotAuthenticated):
+    """The caller has sent the newest secret of a token that has expired."""
+
+
 class UserSuspended(NotAuthenticated):
     """An invited user has sent the correct API key, but a restore has ended that key."""
 

@@ -22,13 +22,14 @@ from acme_manager.domain.hosts.host_report import (
     ServedCertificateProbe,
 )
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
-from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
+from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.server.services.hosts.status.crl_samples import HostCrlSamples
 from acme_manager.server.services.hosts.status.crls import list_most_urgent_crls
 from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.outages import HostOutagePredictor
 from acme_manager.server.services.hosts.status.problems import HostProblemKind, iter_host_problems
 from acme_manager.server.services.hosts.status.queries import HostQuery
+from acme_manager.server.services.hosts.status.refusal import find_refusal
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.server.services.catalogue.harness import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
@@ -122,7 +123,8 @@ class Fleet:
         if tokens.get("token"):
             tokens.remove("token")
         else:
-            tokens.put("token", Token(id="token", username="alice", token_hash=""))
+            expires = format_go_time(self.setup.clock.at + timedelta(days=2))
+            tokens.put("token", Token(id="token", username="alice", token_hash="", expires=expires))
 
     def change_renewal_window(self) -> None:
         days = self.random.choice((1, 3, 30))
@@ -163,7 +165,9 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     totals = await setup.hosts.count_hosts(access)
     assert +Counter(totals.by_state) == Counter(host.state for host in expected)
     assert totals.by_owner == Counter(host.owner for host in expected)
-    assert totals.removable_by_owner == Counter(host.owner for host in expected if host.silent and host.gone)
+    assert totals.removable_by_owner == Counter(
+        host.owner for host in expected if host.state is HostState.OFFLINE and host.gone
+    )
     query = HostQuery(q="b.example", status=HostState.ATTENTION, owner="alice", certificate="alice/le/a.example")
     assert (await setup.hosts.query_hosts(access, query)).hosts == [
         host
@@ -179,7 +183,11 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
         unavailable_issuers=fleet.unavailable_issuers,
         now=setup.clock.at,
     )
-    outages = [outage.prediction for report in reports for outage in predictor(host=report).predict_outages()]
+    outages = [
+        outage.prediction
+        for report in reports
+        for outage in predictor(host=report, refusal=evaluator.find_refusal(report)).predict_outages()
+    ]
     forecast = OutageForecast.from_outages(
         now, [outage for outage in outages if outage.at < now + FORECAST_HORIZON_SECONDS], 0
     )
@@ -222,7 +230,11 @@ async def check_certificates(setup: CatalogueSetup) -> None:
 
 
 async def check_crl_samples(setup: CatalogueSetup, samples: HostCrlSamples) -> None:
-    crls = [crl for host in setup.reports.all_reports().values() for crl in list_most_urgent_crls(host, setup.clock.at)]
+    crls = [
+        crl
+        for host in setup.reports.all_reports().values()
+        for crl in list_most_urgent_crls(host, setup.clock.at, find_refusal(host, setup.state.tokens, setup.clock.at))
+    ]
     for expiring_only in (False, True):
         lines = b"".join(await samples.render(expiring_only=expiring_only)).decode().splitlines()
         assert sorted(lines) == sorted(repr(crl) for crl in crls if crl.expiring or not expiring_only)
@@ -232,7 +244,7 @@ async def check_crl_samples(setup: CatalogueSetup, samples: HostCrlSamples) -> N
 async def test_incremental_host_totals_equal_a_full_recomputation(seed: int) -> None:
     with open_catalogue() as setup:
         fleet = Fleet(setup, seed)
-        samples = HostCrlSamples(setup.reports, setup.clock, lambda _labels, crl: f"{crl!r}\n")
+        samples = HostCrlSamples(setup.reports, setup.state.tokens, setup.clock, lambda _labels, crl: f"{crl!r}\n")
         for domain in DOMAINS:
             fleet.issue("alice", domain)
         for _ in range(12):

@@ -48,6 +48,8 @@ from acme_manager.admin_cli.text import (
 
 
 def _format_state(host: JsonObject) -> Colored:
+    if host.get("refused"):  # older servers lack the field
+        return color_by_severity("refused", host["severity"])
     is_disconnected = host.get("disconnected_at") and host["status"] != "offline"  # older servers lack the field
     return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
 

@@ -9,6 +9,7 @@ import msgspec
 
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
 
 
 class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +49,9 @@ class AcmeClientQueries(Protocol):
 
     def find_effective_token(self, account_id: str) -> Token | None:
         """Return the token that authorizes an account's orders; None if the account can't order."""
+
+    async def has_client_changed_account(self, certificate: Certificate) -> bool:
+        """Return True if a certificate's ACME client has registered again, and has ordered the same names since."""
 
     def is_client_disconnected(self, order_id: str) -> bool:
         """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""

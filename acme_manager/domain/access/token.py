@@ -20,7 +20,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from acme_manager.common.errors import NotAuthenticated
+from acme_manager.common.errors import NotAuthenticated, TokenExpired
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
@@ -394,8 +394,21 @@ def verify_token_secret(token: Token, secret: str, now: datetime) -> None:
             "could not parse token expiration time: the value stored on the server is invalid. Ask an administrator "
             "for a new token"
         ) from error
-    if expired:
-        raise NotAuthenticated("token expired")
+    if not expired:
+        return
+    if matching_hash != next(token.secret_hashes):
+        raise NotAuthenticated(
+            "token expired: a newer secret has superseded this secret. Ask an administrator for a new token"
+        )
+    raise TokenExpired(f"token expired: {describe_token_extension(token)}")
+
+
+def describe_token_extension(token: Token) -> str:
+    """Return the advice for a client whose token has expired."""
+    return (
+        f"ask an administrator to run 'acme-manager token extend {token.id} --duration 1y'. After an extension, this "
+        "client works again without a change"
+    )
 
 
 def _get_secret_expiry(token: Token, secret_hash: str) -> str:
@@ -460,9 +473,20 @@ def is_credential_expiring_soon(
 
     A credential that is valid for less than three days is meant to expire, and never counts.
     """
-    return expires_at - created_at >= _MIN_LIFETIME_FOR_NOTICE and now < expires_at < now + min(
-        notice, (expires_at - created_at) / 4
-    )
+    if expires_at - created_at < _MIN_LIFETIME_FOR_NOTICE:
+        return False
+    return compute_expiry_notice_time(created_at, expires_at, notice) < now < expires_at
+
+
+def compute_expiry_notice_time(created_at: datetime, expires_at: datetime, notice: timedelta) -> datetime:
+    """Return from when a credential is within both the `notice` period and the last quarter of its lifetime."""
+    return expires_at - min(notice, (expires_at - created_at) / 4)
+
+
+def is_token_short_lived(token: Token) -> bool:
+    """Return True if a token is valid for less than three days, and so is meant to expire."""
+    expires_at = parse_token_expiry(token.expires)
+    return expires_at - estimate_secret_creation_time(token, expires_at) < _MIN_LIFETIME_FOR_NOTICE
 
 
 def format_token_expiry(until: datetime | None) -> str:

@@ -132,6 +132,7 @@ class SubjectKind(enum.StrEnum):
     DISCOVERED = "discovered"
     ENDPOINT = "endpoint"
     HOST = "host"  # for a CRL or a deleted certificate on the host
+    TOKEN = "token"  # noqa: S105 not a secret
 
     @property
     def label(self) -> str:

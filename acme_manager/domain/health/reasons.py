@@ -62,6 +62,7 @@ class ReasonCode(enum.StrEnum):
     EXPIRING = "expiring"
     CRL_NOT_UPDATED = "crl_not_updated"
     DELETED_IN_USE = "deleted_in_use"
+    ACCESS_EXPIRES = "access_expires"
 
 
 REASON_LABELS: Mapping[str, str] = {
@@ -73,6 +74,7 @@ REASON_LABELS: Mapping[str, str] = {
     ReasonCode.EXPIRING.value: "Expires soon",
     ReasonCode.CRL_NOT_UPDATED.value: "CRL not updated",
     ReasonCode.DELETED_IN_USE.value: "Deleted, still in use",
+    ReasonCode.ACCESS_EXPIRES.value: "Token expires",
     EndpointProblemCode.EXPIRING.value: "Expiry at endpoint",
     EndpointProblemCode.REJECTED.value: "Invalid at endpoint",
     EndpointProblemCode.UNTRUSTED.value: "Untrusted at endpoint",

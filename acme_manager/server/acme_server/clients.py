@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from typing_extensions import override
@@ -12,6 +12,7 @@ from acme_manager.common.ports.acme_clients import AcmeAccountSummary, AcmeClien
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
@@ -45,6 +46,11 @@ class AcmeClientRegistry(AcmeClientAdministration):
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
         self.ca_metadata = deps.collections.open(ACME_CA_METADATA)
         self.authorize_account: Callable[[AcmeAccount], Token] | None = None  # the ACME server sets its own check
+        self.detect_changed_account: Callable[[Certificate], Awaitable[bool]] | None = None  # set by the ACME server
+
+    @override
+    async def has_client_changed_account(self, certificate: Certificate) -> bool:
+        return self.detect_changed_account is not None and await self.detect_changed_account(certificate)
 
     @override
     def find_effective_token(self, account_id: str) -> Token | None:

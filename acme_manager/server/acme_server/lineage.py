@@ -203,21 +203,35 @@ class CertificateNameResolver:
         """
         if certificate.issued_at + _MIN_REREGISTRATION_GAP_MILLISECONDS > account.created_at:
             return False
-        last_fetch = next(
-            (
-                fetch
-                for fetch in self.fetches.latest_fetches(certificate.id)
-                if fetch.by.endswith(f" {certificate.acme_account}")
-            ),
-            None,
-        )
-        if last_fetch is None or (last_fetch.address, _strip_program_version(last_fetch.program)) != (
-            address,
-            _strip_program_version(client),
-        ):
+        if self._find_last_caller(certificate) != (address, _strip_program_version(client)):
             return False
         previous_account = await self.accounts.find_by_id(certificate.acme_account)
         return previous_account is not None and previous_account.token == account.token
+
+    async def has_client_changed_account(self, certificate: Certificate) -> bool:
+        """Return True if the only other certificate with these names is most likely from the same client's new account.
+
+        An account with another token never continues a certificate, so such a client leaves its old certificate behind.
+        """
+        index_value = hash(_get_owner_and_names(certificate))
+        if await self._by_owner_and_names.count(index_value) != 2:
+            return False
+        caller = self._find_last_caller(certificate)
+        earliest_registration = certificate.issued_at + _MIN_REREGISTRATION_GAP_MILLISECONDS
+        return caller is not None and any(
+            _get_owner_and_names(other) == _get_owner_and_names(certificate)
+            and other.acme_account != certificate.acme_account
+            and self.accounts.get_creation_time(other.acme_account) >= earliest_registration
+            and self._find_last_caller(other) == caller
+            for other in self._by_owner_and_names.find_prepared(index_value)
+        )
+
+    def _find_last_caller(self, certificate: Certificate) -> tuple[str, str] | None:
+        """Return the address and the program with which a certificate's account has last fetched the certificate."""
+        for fetch in self.fetches.latest_fetches(certificate.id):
+            if fetch.by.endswith(f" {certificate.acme_account}"):
+                return fetch.address, _strip_program_version(fetch.program)
+        return None
 
 
 def _get_owner_and_names(certificate: Certificate) -> tuple[str, frozenset[str]]:

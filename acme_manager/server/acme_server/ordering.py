@@ -35,7 +35,13 @@ from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.origin import CreatorRole
 from acme_manager.domain.access.restrictions import allows_issuer, list_disallowed_names
-from acme_manager.domain.access.token import Scope, Token, parse_token_expiry, remove_issuer_grants
+from acme_manager.domain.access.token import (
+    Scope,
+    Token,
+    describe_token_extension,
+    parse_token_expiry,
+    remove_issuer_grants,
+)
 from acme_manager.domain.audit.actions import FINALIZE_ORDER_ACTION
 from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX
 from acme_manager.domain.certificates.certificate import (
@@ -147,13 +153,18 @@ class AcmeOrderService:
         if account.status is not AcmeAccountStatus.VALID:
             raise build_account_deactivated_problem()
         self.state.require_loaded()
+        if not account.token:
+            return None
         token = self.state.tokens.get(account.token)
-        if account.token and (token is None or parse_token_expiry(token.expires) <= self.services.clock.now()):
+        if token is None:
             message = (
                 f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
             )
             raise InvalidAccountToken(account.token, f"{message}, then {REGISTER_AGAIN_HINT}")
-        return None if token is None else self._limit_token_to_origin(account, token)
+        token = self._limit_token_to_origin(account, token)  # first, because an extension revives no ended account
+        if parse_token_expiry(token.expires) <= self.services.clock.now():
+            raise InvalidAccountToken(token.id, f"token expired: {describe_token_extension(token)}")
+        return token
 
     def _limit_token_to_origin(self, account: AcmeAccount, token: Token) -> Token:
         """Return the token with the account's origin, and no more rights than its creator has. Raises AcmeProblem."""

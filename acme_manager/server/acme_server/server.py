@@ -214,6 +214,7 @@ class AcmeServer:
         self.ca_metadata = CaMetadataSource(services, clients.ca_metadata)
         self.order_service = AcmeOrderService(services, state, self.orders, self.name_resolver, self.ca_metadata)
         clients.authorize_account = self.order_service.require_authorized_token
+        clients.detect_changed_account = self.name_resolver.has_client_changed_account
         self.revocations = AcmeRevocationHandler(services, self)
         self.order_processor = AcmeOrderProcessor(self.order_service, self.accounts, services.issuers)
         self.superseded_cleaner = SupersededCertificateCleaner(services, state)

@@ -339,7 +339,7 @@ def make_services(
         tlsa,
         endpoints,
         acme_clients,
-        impact.holders,
+        impact,
     )
     receivers = ReceiverStore(deps)
     silencer = Silencer(store=Silences(deps), audit=audit)

@@ -59,9 +59,7 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
     if name and viewer.can_see_owner(owner):
         viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
     host_reports = (
-        reports.reports_of_host(owner, name)
-        if name
-        else list(filter(current_services().hosts.catalogue.can_dismiss_host, reports.offline_hosts()))
+        reports.reports_of_host(owner, name) if name else current_services().hosts.catalogue.list_offline_hosts()
     )
     host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
     if not host_reports:
@@ -69,7 +67,7 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
     if not viewer.admin and not all(map(current_services().hosts.catalogue.can_dismiss_host, host_reports)):
         raise InvalidRequest(
             f"host '{name}' can't be removed from the list until it is disconnected, has been offline for 7 days, or "
-            "its token has been revoked. An administrator can remove the host at any time",
+            "its token is no longer valid. An administrator can remove the host at any time",
             "host",
         )
     await current_services().hosts.changes.remove_hosts(host_reports)

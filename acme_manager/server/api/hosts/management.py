@@ -77,6 +77,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `remedy`: the recommended action for the most urgent problem.
     - `disconnected_at`: since when the agent counts as disconnected; otherwise null. `status` is then not `ok`.
+    - `refused`: true if the agent's token has expired, is revoked or has a newer secret. `status` is then `attention`.
     - `duplicate`: true if several machines report under this name.
     - `removable`: true if the owner can remove the host, because it no longer reports. Administrators always can.
     - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
@@ -95,6 +96,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     agent_outdated: bool
     reported_at: str
     disconnected_at: str | None
+    refused: bool
     duplicate: bool
     removable: bool
     can_redeploy: bool
@@ -404,6 +406,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         agent_outdated=is_older_version(host.version, newest_agent_version),
         reported_at=format_rfc3339(host.reported),
         disconnected_at=format_rfc3339(host.disconnected_at) if host.disconnected_at else None,
+        refused=host.refusal is not None,
         duplicate=host.doubled,
         removable=host.gone,
         can_redeploy=host.redelivers,

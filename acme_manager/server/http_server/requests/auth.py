@@ -19,6 +19,7 @@ from acme_manager.common.errors import (
     NotAuthenticated,
     RateLimited,
     ReadOnlyRole,
+    TokenExpired,
     Unavailable,
     UserSuspended,
 )
@@ -140,8 +141,11 @@ def authenticate_bearer(bearer: str) -> Token:
         raise error
     try:
         return current_services().access.tokens.authenticate(bearer)
-    except NotAuthenticated:
+    except NotAuthenticated as refusal:
         note_refused_token(bearer)
+        if isinstance(refusal, TokenExpired):  # the secret proves that a client still depends on the token
+            token_id, _ = decode_bearer_token(bearer)
+            current_services().activity.fetches.record_token_use(token_id)
         raise
 
 

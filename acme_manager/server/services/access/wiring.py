@@ -84,7 +84,7 @@ def build_access_services(
     approvals = Approvals(deps, teams)
     freshness = AccessFreshness(deps, tokens, teams)
     sessions = WebSessions(deps, tokens, freshness, users)
-    token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
+    token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit, analyze_revocations)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
     tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)

@@ -87,7 +87,16 @@ def build_host_problem_key(facts: HostFacts) -> str:
         detail = facts.host.alert_key
     elif facts.kind is HostProblemKind.DELETED:
         detail = f"{facts.host.alert_key} {facts.certificate_key}"
-    return f"{facts.host.alert_key} {facts.kind.name} {detail}"
+    elif facts.kind is HostProblemKind.REFUSED:
+        detail = ""
+    return f"{facts.host.alert_key} {_get_stored_kind(facts).name} {detail}"
+
+
+def _get_stored_kind(facts: HostFacts) -> HostProblemKind:
+    """Return the kind in a problem's keys. Earlier releases reported a refused agent as disconnected or offline."""
+    if facts.kind is not HostProblemKind.REFUSED:
+        return facts.kind
+    return HostProblemKind.DISCONNECTED if facts.host.runs_as_service else HostProblemKind.OFFLINE
 
 
 def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
@@ -105,7 +114,7 @@ def list_host_notification_parts(facts: HostFacts) -> Sequence[str]:
         return [step.partition(": ")[0] for step in facts.details]
     if facts.kind is HostProblemKind.MISSING_CHAIN:  # the subject of the agent's manual step
         return [facts.certificate_key.partition("/")[2]]
-    return [facts.kind.name]
+    return [_get_stored_kind(facts).name]
 
 
 def get_silence_scope_before_format_29(problem: Problem) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.forecast import (
     OutageForecast,
     PredictedOutage,
 )
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.certificates.certificate import CertificateId
@@ -26,6 +27,7 @@ from acme_manager.server.services.alerts.health_report import HealthReport
 from acme_manager.server.services.alerts.node_state import ProblemSources
 from acme_manager.server.services.alerts.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_owner
+from acme_manager.server.services.hosts.status.refusal import find_refusal
 
 
 async def build_forecast(sources: ProblemSources, health: HealthReport) -> OutageForecast:
@@ -59,11 +61,7 @@ async def explain_outage(
             return existing
     reason = outage.reason
     if reason is None or outage.host:
-        title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
-        if sources.deps.state.certificates.get(outage.certificate) is None:
-            title = f"{outage.host} serves a certificate that this server no longer has"
-        page = build_host_page_url(parse_host_alert_owner(key), outage.host)
-        return Alert(key=key, severity=Severity.WARN, title=title, page=page)
+        return _explain_host_outage(sources, outage)
     if reason.code == ReasonCode.RENEWAL_BLOCKED:
         return obstacles.describe_cause(key, reader)
     severity = rate_outage(datetime.fromtimestamp(outage.at, UTC), sources.deps.clock.now())
@@ -85,6 +83,21 @@ async def explain_outage(
             detail=condition.render_advice(is_admin=reader.is_admin),
         )
     return replace(alert, page=build_certificate_page_url(certificate_id))
+
+
+def _explain_host_outage(sources: ProblemSources, outage: PredictedOutage) -> Alert:
+    key = outage.obstacle
+    owner = parse_host_alert_owner(key)
+    page = build_host_page_url(owner, outage.host)
+    if sources.deps.state.certificates.get(outage.certificate) is None:
+        title = f"{outage.host} serves a certificate that this server no longer has"
+        return Alert(key=key, severity=Severity.WARN, title=title, page=page)
+    for host in sources.holders.reports.reports_of_host(owner, outage.host):
+        refusal = find_refusal(host, sources.deps.state.tokens, sources.deps.clock.now())
+        if refusal:
+            return build_runbook_alert(key, refusal.reason.value, outage.host, page=page)
+    title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
+    return Alert(key=key, severity=Severity.WARN, title=title, page=page)
 
 
 class _EarliestOutageCollector:

@@ -31,7 +31,6 @@ from acme_manager.server.services.alerts.grouping import worst_severity
 from acme_manager.server.services.alerts.node_state import NodeState
 from acme_manager.server.services.alerts.recovery import find_recovering_certificates
 from acme_manager.server.services.hosts.status.evaluator import (
-    REVOKED_ACCESS_RUNBOOK_KEY,
     HostDeployment,
     HostState,
     HostStatus,
@@ -42,7 +41,12 @@ from acme_manager.server.services.hosts.status.problems import (
     HostProblemKind,
     iter_host_problems,
 )
-from acme_manager.server.services.hosts.status.row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM, HostRow
+from acme_manager.server.services.hosts.status.row import (
+    DISCONNECTED_SEARCH_TERM,
+    OFFLINE_SEARCH_TERM,
+    REFUSED_SEARCH_TERM,
+    HostRow,
+)
 from acme_manager.server.services.hosts.status.texts import describe_deployment_problems
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
@@ -52,7 +56,7 @@ _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
 _MAX_GROUPS_PER_KIND_AND_REQUEST = 100
 _MAX_CACHE_AGE = timedelta(hours=1)  # time alone moves an outage into the forecast's horizon
 _KINDS_THAT_STOP_DEPLOYMENTS = frozenset(
-    {HostProblemKind.OUTDATED, HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED}
+    {HostProblemKind.OUTDATED, HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED, HostProblemKind.REFUSED}
 )
 
 
@@ -229,9 +233,9 @@ def _build_outdated_alert(group: _HostGroup) -> Alert:
     deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
     advice = get_deployment_advice({certificate.use for certificate in first.problem_deployments})
     runbook_key = first.problem_deployments[0].use.value
-    if first.is_token_revoked:
+    if first.refusal:
         advice = first.next_step
-        runbook_key = REVOKED_ACCESS_RUNBOOK_KEY
+        runbook_key = first.refusal.reason.value
     return Alert(
         key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
         severity=worst_severity(certificate.severity for certificate in deployments),
@@ -296,6 +300,12 @@ def _build_disconnected_alert(group: _HostGroup) -> Alert:
     )
 
 
+def _build_refused_alert(group: _HostGroup) -> Alert:
+    (reason,) = group.details
+    page = _build_group_url(group, REFUSED_SEARCH_TERM)
+    return build_runbook_alert(f"refused hosts {reason}", reason, _format_names(group), page=page)
+
+
 def _build_duplicated_alert(group: _HostGroup) -> Alert:
     host = group.hosts[0]
     return build_runbook_alert(
@@ -323,6 +333,7 @@ _ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {
     HostProblemKind.OUTDATED: _build_outdated_alert,
     HostProblemKind.MISSING_CHAIN: _build_missing_chain_alert,
     HostProblemKind.DELETED: _build_deleted_certificate_alert,
+    HostProblemKind.REFUSED: _build_refused_alert,
     HostProblemKind.OFFLINE: _build_offline_alert,
     HostProblemKind.DISCONNECTED: _build_disconnected_alert,
     HostProblemKind.DUPLICATED: _build_duplicated_alert,

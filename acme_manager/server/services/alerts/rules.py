@@ -82,7 +82,7 @@ RULES: Sequence[Rule] = (
     Rule("lost credentials", find_lost_credentials),
     Rule("ACME clients", _skip_if_unseen(find_pending_acme_clients)),
     Rule("bulk operations", find_paused_operations),
-    Rule("tokens", find_expiring_tokens),
+    Rule("tokens", find_expiring_tokens, Effect.UNMANAGED_HEALTH),
     Rule(
         "endpoints",
         find_endpoint_problems,

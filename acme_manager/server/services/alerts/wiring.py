@@ -21,7 +21,7 @@ from acme_manager.server.services.certificates.identity_scan import IdentityRepo
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
-from acme_manager.server.services.impact.holders import HolderFinder
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.node_checks.wiring import HealthServices
@@ -54,7 +54,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     tlsa: TlsaMonitor,
     endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
-    holders: HolderFinder,
+    impact: ImpactAnalyzer,
 ) -> AlertServices:
     """Create the alert services from all sources of alerts."""
     context = deps.context
@@ -93,7 +93,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
         attempts=activity.attempts,
-        holders=holders,
+        holders=impact.holders,
+        token_users=impact.token_users,
         fetches=activity.fetches,
     )
     for rule in RULES:

@@ -255,8 +255,8 @@ class CertificateMetrics:
         self._reports = reports
         self._rows: dict[str, _CertificateMetricsRow] = {}
         self._crl_samples = {
-            CRL_EXPIRY: HostCrlSamples(reports, clock, _format_crl_expiry_sample),
-            CRL_WARNING: HostCrlSamples(reports, clock, _format_crl_warning_sample),
+            CRL_EXPIRY: HostCrlSamples(reports, state.tokens, clock, _format_crl_expiry_sample),
+            CRL_WARNING: HostCrlSamples(reports, state.tokens, clock, _format_crl_warning_sample),
         }
         self._token_samples = SampleBlocks[TokenSample]()
         for token_id in state.tokens.keys():  # noqa: SIM118 not a mapping

@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
-from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.access.token import Token, has_token_expired, is_token_short_lived
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
@@ -213,13 +213,13 @@ class ImpactAnalyzer:
         )
 
     def _describe_missing_evidence(self, kind: str, object_id: str, token_ids: Sequence[str]) -> str:
-        token = self.deps.state.tokens.get(object_id) if kind == "token" else None
-        if token is not None and has_token_expired(token, self.deps.clock.now()):
-            return ""
         target_kind = ObjectKind.TOKEN if token_ids or kind == "token" else ObjectKind.CERTIFICATE
         incomplete = self.deps.references.list_incomplete_sources(EFFECTS[target_kind])
         if incomplete:
             return f"some records could not be read from storage ({', '.join(incomplete)})"
+        token = self.deps.state.tokens.get(object_id) if kind == "token" else None
+        if token is not None and has_token_expired(token, self.deps.clock.now()) and is_token_short_lived(token):
+            return ""  # lost records of API clients don't matter, because these clients no longer count
         certificate = self.deps.state.certificates.get(object_id) if kind == "certificate" else None
         if certificate is not None and self.holders.may_miss_api_clients(certificate):
             return "the server records only the certificate's latest callers"

@@ -9,12 +9,14 @@ import attrs
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.common.util.concurrency import CooperativeIterator
-from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.access.token import Token, has_token_expired, is_token_short_lived
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.impact.effects import Outage, get_outages
 from acme_manager.server.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
 from acme_manager.server.services.impact.model import Dependent, DependentKind, ImpactAction
@@ -30,7 +32,10 @@ class TokenUserFinder:
     acme_clients: AcmeClientQueries
 
     async def list_dependents(self, tokens: Sequence[Token], action: ImpactAction) -> list[Dependent]:
-        """Return the users that an action on these tokens affects. Expired tokens have none."""
+        """Return the users that an action on these tokens affects. Previews, alerts and the cleanup share this rule.
+
+        An expired token keeps its dependents, because an extension would readmit them.
+        """
         predictors = {
             Relation.HOST_REPORTS_WITH_TOKEN: self._predict_for_reporting_host,
             Relation.HOST_ENROLLED_WITH_TOKEN: self._predict_for_enrolled_host,
@@ -39,19 +44,28 @@ class TokenUserFinder:
         }
         dependents: list[Dependent] = []
         async for token in CooperativeIterator(tokens):
-            if has_token_expired(token, self.deps.clock.now()):
-                continue
             for relation, outage in get_outages(ObjectKind.TOKEN, action).items():
                 async for key in CooperativeIterator(await self.deps.references.find_keys(relation, token.id)):
                     dependents += await predictors[relation](token, key, outage)
         return list(dict.fromkeys(dependents))
+
+    async def has_former_users(self, token: Token) -> bool:
+        """Return True if a host or an ACME client has moved from a token to another token."""
+        if any(token.id in host.former_senders for host in self._list_reporting_hosts(token)):
+            return True
+        account_ids = await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token.id)
+        async for certificate in CooperativeIterator(await self._list_acme_certificates(account_ids)):
+            if await self.acme_clients.has_client_changed_account(certificate):
+                return True
+        return False
 
     async def list_holders(self, token: Token) -> list[Holder]:
         """Return each user of a token once for each certificate that the user has."""
         state = self.deps.state
         holders: list[Holder] = []
         async for host in CooperativeIterator(self.holders.reports.list_reports_sent_with_token(token.id)):
-            holders += self.holders.list_holdings_of_host(host, state.certificates, self.deps.clock.now())
+            if token.id not in host.former_senders:
+                holders += self.holders.list_holdings_of_host(host, state.certificates, self.deps.clock.now())
         holders += await self._list_acme_holders(
             await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token.id)
         )
@@ -60,11 +74,17 @@ class TokenUserFinder:
             holders += (holder for holder in self.holders.iter_api_clients(certificate) if token.id in holder.token_ids)
         return holders
 
-    async def _list_acme_holders(self, account_ids: Sequence[str]) -> list[Holder]:
+    async def _list_acme_certificates(self, account_ids: Sequence[str]) -> list[Certificate]:
         accounts = await self.acme_clients.list_accounts(account_ids)
         keys = (key for account in accounts if account.is_in_use for key in account.certificates)
-        certificates = CooperativeIterator(filter(None, map(self.deps.state.certificates.get, keys)))
-        return [build_acme_client_holder(certificate, self.deps.clock.now()) async for certificate in certificates]
+        return list(filter(None, map(self.deps.state.certificates.get, keys)))
+
+    async def _list_acme_holders(self, account_ids: Sequence[str]) -> list[Holder]:
+        return [
+            build_acme_client_holder(certificate, self.deps.clock.now())
+            async for certificate in CooperativeIterator(await self._list_acme_certificates(account_ids))
+            if not await self.acme_clients.has_client_changed_account(certificate)
+        ]
 
     async def _predict_for_acme_account(self, _token: Token, account_id: str, outage: Outage) -> list[Dependent]:
         holders = CooperativeIterator(await self._list_acme_holders([account_id]))
@@ -73,7 +93,7 @@ class TokenUserFinder:
     async def _predict_for_reporting_host(self, token: Token, host_key: str, outage: Outage) -> list[Dependent]:
         """Return a host with the certificate that expires first on the host."""
         host = self.holders.reports.all_reports().get(host_key)
-        if host is None or host.owner != token.username:
+        if host is None or host.owner != token.username or token.id in host.former_senders:
             return []
         now = self.deps.clock.now()
         effect = outage.text
@@ -99,8 +119,13 @@ class TokenUserFinder:
 
     async def _predict_for_enrolled_host(self, token: Token, _key: str, outage: Outage) -> list[Dependent]:
         """Return the host for which a token was created, unless a report says more."""
-        if self._has_reporting_host(token):
+        if self._list_reporting_hosts(token):
             return []
+        last_use = self.holders.fetches.last_token_use(token.id)
+        reports = self.holders.reports.reports_of_host(token.username, token.host)
+        is_listed = any(not report.senders for report in reports)  # earlier releases recorded no senders
+        if has_token_expired(token, self.deps.clock.now()) and last_use is None and not is_listed:
+            return []  # the host was removed, or its setup was never finished
         bound = self.deps.state.access_index.find_accessible(token.granted_access) if token.certificates else []
         certificates = filter(token.granted_access.covers, bound)
         expiries = [validity.end for validity in map(get_validity_period, certificates) if validity]
@@ -108,7 +133,7 @@ class TokenUserFinder:
             kind=DependentKind.HOST,
             owner=token.username,
             name=token.host,
-            last_seen=self.holders.fetches.last_token_use(token.id),
+            last_seen=last_use,
             effect=outage.text,
             outage_at=min(expiries, default=self.deps.clock.now()),
         )
@@ -117,8 +142,13 @@ class TokenUserFinder:
     async def _predict_for_api_client(self, token: Token, _key: str, outage: Outage) -> list[Dependent]:
         """Return the sender of a token's recent requests, unless an agent accounts for these requests."""
         last_use = self.holders.fetches.last_token_use(token.id)
-        if last_use is None or token.host or self._has_reporting_host(token):
+        if last_use is None or token.host:
             return []
+        used_at = to_unix_milliseconds(last_use)
+        if any(used_at <= host.former_senders.get(token.id, used_at) for host in self._list_reporting_hosts(token)):
+            return []
+        if has_token_expired(token, self.deps.clock.now()) and is_token_short_lived(token):
+            return []  # such as the token of a finished CI job
         dependent = Dependent(
             kind=DependentKind.API_CLIENT,
             owner=token.username,
@@ -129,5 +159,7 @@ class TokenUserFinder:
         )
         return [dependent]
 
-    def _has_reporting_host(self, token: Token) -> bool:
-        return any(host.owner == token.username for host in self.holders.reports.list_reports_sent_with_token(token.id))
+    def _list_reporting_hosts(self, token: Token) -> list[HostReport]:
+        """Return the hosts that report with a token, or have done so before they moved to another token."""
+        hosts = self.holders.reports.list_reports_sent_with_token(token.id)
+        return [host for host in hosts if host.owner == token.username]

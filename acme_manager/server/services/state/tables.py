@@ -353,6 +353,11 @@ class LazyCertificateIndex:
         await self.ensure_built()
         return self.find_prepared(value)
 
+    async def count(self, value: str | int) -> int:
+        """Return the number of certificates with this value."""
+        await self.ensure_built()
+        return len(self._keys.get(value, ()))
+
     def find_prepared(self, value: str | int) -> Sequence[Certificate]:
         """Return the certificates with this value without waiting. Call `ensure_built` first."""
         return [

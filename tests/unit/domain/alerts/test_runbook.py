@@ -65,6 +65,10 @@ UNTESTED = {
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
     "renewal paused": "tests/unit/server/services/renewal/test_pause.py follows the advice",
     "manual renewal": "tests/unit/server/services/imports/test_reminders.py follows the advice",
+    **dict.fromkeys(
+        ("expiring token", "host token expired", "host secret superseded"),
+        "tests/unit/server/services/alerts/test_token_expiry.py follows the advice",
+    ),
     "host access revoked": "tests/unit/admin_cli/commands/hosts/test_key_replacement_outage.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
 }

@@ -11,7 +11,6 @@ from trio.testing import MockClock
 
 from acme_manager.common.errors import IssuerUnavailable, NoQuorum, NotAuthenticated, NotFound, RateLimited
 from acme_manager.server.services.access.invitations import InvitationStore
-from acme_manager.server.services.access.tokens.cleanup import ExpiredTokenCleaner
 from acme_manager.server.services.leader.differences import StorageResyncResult, StorageRollbackTracker
 from acme_manager.server.services.limits.order_limits import RequestLimit, count_order
 from tests.fakes.ca import MemoryCa
@@ -19,6 +18,7 @@ from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.acme_server.helpers import open_audited
+from tests.unit.server.services.access.tokens.cleaner import make_token_cleaner
 from tests.unit.server.services.audit.sample_entries import plant_entry
 from tests.unit.server.services.bulk_operations.harness import open_operating
 from tests.unit.server.services.certificates.cleanup.harness import open_cleaning, secret
@@ -43,7 +43,7 @@ async def test_token_is_refused_during_clock_error_and_works_afterwards() -> Non
     clock = MovableClock()
     async with open_harness(clock=clock) as harness:
         registry = CollectorRegistry()
-        worker = ExpiredTokenCleaner(harness.tokens, harness.cluster, registry, harness.audit)
+        worker = make_token_cleaner(harness, registry)
         token, bearer = await harness.tokens.create_token(token_params(duration="90d"))
         clock.ahead = YEAR
         await worker.report_and_remove_expired()

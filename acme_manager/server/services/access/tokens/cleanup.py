@@ -12,6 +12,7 @@ from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.server.services.access.offboarding.access_review import RevocationAnalyzer
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.tokens.writer import TokenPathListing
 from acme_manager.server.services.audit.change import record_system_change
@@ -26,19 +27,28 @@ class ExpiredTokenCleaner:
     """Reports expired tokens and removes them from the cluster.
 
     Tokens are refused from the moment they expire, and every node reports them. A day later (the clock may be wrong),
-    the leader destroys them in storage and removes them from the shared map. Tokens whose secret never reached the
-    caller are rolled back immediately (writer.py).
+    the leader destroys them in storage and removes them from the shared map. A token on which anything may still
+    depend is kept, so that an administrator can extend the token. Tokens whose secret never reached the caller
+    are rolled back immediately (writer.py).
     """
 
-    def __init__(self, tokens: Tokens, cluster: Cluster, registry: CollectorRegistry, audit: AuditLog) -> None:
+    def __init__(
+        self,
+        tokens: Tokens,
+        cluster: Cluster,
+        registry: CollectorRegistry,
+        audit: AuditLog,
+        analyze_revocations: RevocationAnalyzer,
+    ) -> None:
         self._tokens = tokens
         self._cluster = cluster
         self._audit = audit
+        self._analyze_revocations = analyze_revocations
         self._logged_expired_ids: frozenset[str] = frozenset()
         self._logged_reserved_ids: frozenset[str] = frozenset()
         self._expired_gauge = Gauge(
             "acme_manager_tokens_expired",
-            "Number of expired API tokens that have not been removed from storage yet",
+            "Number of expired API tokens in storage, including the tokens that are kept for their dependents",
             registry=registry,
         )
         self._removed_counter = Counter(
@@ -64,8 +74,8 @@ class ExpiredTokenCleaner:
         async for token in CooperativeIterator(expired):
             if token.id not in self._logged_expired_ids:
                 _log.info(
-                    "API token has expired and is refused from now on. If a client still uses it, give that client a "
-                    "new token",
+                    "API token has expired and is refused from now on. If a client still uses the token, extend it "
+                    "with 'acme-manager token extend'",
                     id=token.id,
                     username=token.username,
                     expired=token.expires,
@@ -114,6 +124,9 @@ class ExpiredTokenCleaner:
 
     async def _try_remove_token(self, listing: TokenPathListing, token: Token) -> AcmeManagerError | None:
         try:
+            (impact,) = await self._analyze_revocations([token])
+            if impact.in_use or impact.usage_unknown:
+                return None
             with record_system_change(self._audit, "token.expire", token):
                 is_removed = await self._tokens.remove_expired_token(token.id, listing)
             if is_removed:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from acme_manager.domain.access.token import Token, estimate_secret_creation_time, is_credential_expiring_soon
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.clock_skew import CLOCK_ATTRIBUTE, TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.node_state import NodeState
+from acme_manager.server.services.alerts.token_expiry import TokenExpiry
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.server.services.runtime.background_tasks import WorkerRun
@@ -47,9 +47,8 @@ class ClockCauses:
             return _is_host_fine_at(facts, time)
         if isinstance(facts, EndpointStatus) and problem.code == EndpointProblemCode.NOT_CHECKED:
             return time.timestamp() < facts.state.checked_at + OVERDUE_AFTER_SECONDS
-        if isinstance(facts, Token) and problem.until is not None:
-            created_at = estimate_secret_creation_time(facts, problem.until)
-            return not is_credential_expiring_soon(created_at, problem.until, time)
+        if isinstance(facts, TokenExpiry):
+            return not facts.needs_alert(time)
         backup = self._state.sources.context.backup.record
         return problem.code == "backup" and backup is not None and not backup.is_overdue(time)
 

@@ -20,8 +20,10 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.server.services.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.alerts.grouping import CertificateCase
+from acme_manager.server.services.alerts.renewal_blockers import TOKEN_ALERT_PREFIX
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.hosts.status.refusal import RefusalReason
 
 _COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
 # What an endpoint shows if it serves the current version of a certificate in this condition.
@@ -40,7 +42,7 @@ _ENDPOINT_SYMPTOMS = {
 }
 _OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
-_STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED})
+_STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED, HostProblemKind.REFUSED})
 _REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
 
 
@@ -77,6 +79,8 @@ class DeploymentCauses:
     def find_host_cause(self, facts: HostFacts) -> str:
         """Return the cause of a host's problem."""
         host = facts.host
+        if facts.kind is HostProblemKind.REFUSED and host.refusal and host.refusal.reason is RefusalReason.EXPIRED:
+            return self._installation.find_active(TOKEN_ALERT_PREFIX + host.refusal.token_id)
         if facts.kind is HostProblemKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
             causes = [self._find_manual_step_cause(host, step) for step in host.undone]
             return causes[0] if all(causes) else ""
@@ -119,8 +123,8 @@ class DeploymentCauses:
         return problem.key if served is not None and _is_same_serial(served.serial, serial) else ""
 
     def _find_deployment_cause(self, host: HostStatus, certificate_key: str) -> str:
-        if host.is_token_revoked:  # starting or repairing the agent would not help
-            return ""
+        if host.refusal:  # no other repair can be delivered or verified
+            return self._stopped_agents.get(host.alert_key, "")
         if not (host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates):
             return ""
         deployment = self._get_deployment(host, certificate_key)

@@ -14,11 +14,13 @@ from acme_manager.server.services.alerts.causes.installation import Installation
 from acme_manager.server.services.alerts.credentials_fix import list_required_credentials
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.node_state import NodeState
-from acme_manager.server.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
+from acme_manager.server.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
+from acme_manager.server.services.alerts.token_expiry import TokenExpiry
 from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget
 
 _MAX_RETRY_WAIT_DURING_OUTAGE = timedelta(minutes=15)
+_MISSED_RENEWAL_CODES = frozenset({ConditionCode.LATE, ConditionCode.EXPIRED})
 _MISSING_CREDENTIALS_SYMPTOMS = frozenset({"unrenewable credentials", "no DNS credentials", "configuration"})
 
 
@@ -30,6 +32,7 @@ class OrderCauses:
         self._now = state.now
         self._context = state.sources.context
         self._cluster_state = state.cluster_state
+        self._acme_clients = state.sources.acme_clients
         self._blockages = BlockageIndex.collect(installation.problems.values(), self._context)
         self._losses = CertificateLosses(state.sources.deps, LossKind.DNS_CREDENTIALS)
         self._lost_credentials = {
@@ -43,7 +46,7 @@ class OrderCauses:
         """Return the key of the problem that causes a certificate's problem; empty if none is known."""
         if case.condition.code in URGENT_REPLACEMENT_CODES:  # a failed replacement has not caused a revocation
             return ""
-        cause = self._find_blocking_problem(case) or self._find_individual_cause(case)
+        cause = self._find_expired_token(case) or self._find_blocking_problem(case) or self._find_individual_cause(case)
         if not cause and self._lost_credentials and self._lacks_credentials(case):
             name = self._losses.get_lost_credentials(case.about) or case.about.dns_challenge
             cause = self._installation.find_active(f"lost credentials {name}")
@@ -76,6 +79,16 @@ class OrderCauses:
             return False
         blocker = self._context.renewability.evaluate(case.about).blocker
         return blocker is not None and blocker.setting is BlockingSetting.DNS_CREDENTIALS
+
+    def _find_expired_token(self, case: CertificateCase) -> str:
+        """Return the problem of the token whose expiry keeps an ACME client from renewing a certificate."""
+        if not case.about.acme_account or case.condition.code not in _MISSED_RENEWAL_CODES:
+            return ""
+        token_id = self._acme_clients.get_account_token_id(case.about.acme_account)
+        problem = self._installation.problems.get(TOKEN_ALERT_PREFIX + token_id)
+        if problem is None or not isinstance(problem.facts, TokenExpiry):
+            return ""
+        return problem.key if problem.facts.expires_at <= (case.expired or self._now) else ""
 
     def _find_blocking_problem(self, case: CertificateCase) -> str:
         condition = case.condition

@@ -84,4 +84,4 @@ def _select_content(host: HostReport | None) -> object:
     """Return the IDs of a host's tokens, and the part of its report whose change makes an agent send the report."""
     if host is None:
         return None
-    return host.senders, host.report.comparison_key
+    return host.senders, host.former_senders, host.report.comparison_key

@@ -54,14 +54,22 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     redeliver: int = 0
     setbacks: tuple[int, ...] = ()
     senders: tuple[str, ...] = ()
+    sender_times: Mapping[str, int] = {}  # the last report of each current sender; empty for a single sender
+    former_senders: Mapping[str, int] = {}  # when the host has stopped using each of the other senders
     crl_senders: Mapping[str, str] = {}  # the ID of the token that last reported each issuer's CRLs
     keeps_stream: bool = False  # the agent runs as a service, and has had an event stream
     disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
+    was_refused: bool = False  # since this report, while the agent was probably running
 
     @property
     def key(self) -> str:
         """The key of the report: `<owner>/<host>`."""
         return f"{self.owner}/{self.report.host}"
+
+    @property
+    def current_senders(self) -> Sequence[str]:
+        """The IDs of the tokens that the host still uses. Before format 32, all senders count."""
+        return [token_id for token_id in self.senders if token_id not in self.former_senders]
 
     def get_version_key(self, installed: InstalledCertificate) -> str:
         """Return the version key of an installed certificate. Agents of earlier releases report no serial number."""
@@ -161,6 +169,29 @@ def merge_crls_of_other_agents(new: HostReport, previous: HostReport, sender: st
     return replace(new, report=attrs.evolve(new.report, crls=tuple(crls)), crl_senders=crl_senders)
 
 
+def track_current_senders(new: HostReport, previous: HostReport, sender: str) -> HostReport:
+    """Return the report with the tokens that the host still uses, after a report with the token `sender`.
+
+    A new token replaces the earlier tokens, except those of other agents whose certificates or CRLs stay in the report.
+    A replaced token that reports again belongs to another machine with this name, and counts until a week of silence.
+    """
+    sender_times = {sender: new.at}
+    times_of_other_agents = set(new.earlier.values())
+    silent_before = new.at - OFFLINE_AFTER // timedelta(milliseconds=1)
+    for token_id in previous.current_senders:
+        reported_at = previous.sender_times.get(token_id, new.oldest_report_time)
+        is_other_agent = reported_at in times_of_other_agents or token_id in new.crl_senders.values()
+        is_other_machine = sender in previous.senders and previous.sender_times.get(token_id, 0) > silent_before
+        if is_other_agent or is_other_machine:
+            sender_times.setdefault(token_id, reported_at)
+    former_senders = {
+        token_id: previous.former_senders.get(token_id, new.at)
+        for token_id in new.senders
+        if token_id not in sender_times
+    }
+    return replace(new, sender_times=sender_times, former_senders=former_senders)
+
+
 def has_install_time_gone_backwards(previous: AgentHostReport, new: AgentHostReport) -> bool:
     """Return whether a certificate's reported installation time is earlier than in the previous report."""
     previous_times = {
@@ -184,7 +215,18 @@ def encode_host_report(host: HostReport) -> bytes:
     record = {"at": host.at, "report": host_report_to_json(host.report)}
     optional_fields = {
         name: getattr(host, name)
-        for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders", "keeps_stream", "disconnected_at")
+        for name in (
+            "earlier",
+            "redeliver",
+            "setbacks",
+            "senders",
+            "sender_times",
+            "former_senders",
+            "crl_senders",
+            "keeps_stream",
+            "disconnected_at",
+            "was_refused",
+        )
     }
     return json.dumps(
         record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")
@@ -202,7 +244,15 @@ def decode_host_report(key: str, value: bytes | str) -> HostReport:
 def _select_significant_part(host: HostReport) -> object:
     """Return what is worth a write. That includes the report's interval, whose start differs for each host."""
     interval = (host.at + crc32(host.key.encode())) // _STORE_INTERVAL_MILLISECONDS
-    return interval, host.senders, host.keeps_stream, host.disconnected_at, host.report.comparison_key
+    return (
+        interval,
+        host.senders,
+        host.former_senders,
+        host.keeps_stream,
+        host.disconnected_at,
+        host.was_refused,
+        host.report.comparison_key,
+    )
 
 
 HOST_REPORTS = Declaration[HostReport](

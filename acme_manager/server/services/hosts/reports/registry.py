@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.ports.clock import Clock
-from acme_manager.common.ports.cluster import SharedMap
+from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.concurrency import CooperativeIterator, temporarily_append
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -35,6 +35,7 @@ from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
@@ -63,6 +64,7 @@ from acme_manager.server.services.hosts.reports.record import (
     merge_crls_of_other_agents,
     merge_hidden_certificates,
     rename_installed_certificate,
+    track_current_senders,
 )
 from acme_manager.server.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.server.services.state.serials import SerialIndex
@@ -94,7 +96,9 @@ class _CachedTotals(msgspec.Struct, kw_only=True, eq=False):
 class HostReportRegistry:
     """The hosts' reports, written by the leader and read by all nodes."""
 
-    def __init__(self, shared: SharedMap, clock: Clock, collections: CollectionRegistry, serials: SerialIndex) -> None:
+    def __init__(
+        self, shared: ClusterPort, clock: Clock, collections: CollectionRegistry, serials: SerialIndex
+    ) -> None:
         self._clock = clock
         self._revoked = RevocationLookup(shared)
         self.serials = serials
@@ -180,8 +184,10 @@ class HostReportRegistry:
             oldest_report_time = min(
                 map(previous.last_reported_at, compress(previous.report.certificates, visible)), default=previous.at
             )
+            oldest_report_time = min(oldest_report_time, previous.sender_times.get(sender, previous.at))
             senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MAX_SENDERS_PER_HOST:]
             is_unchanged = (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders)
+            is_unchanged &= sender not in previous.former_senders and not previous.was_refused
             is_agent_back = bool(previous.disconnected_at) and all(visible)
             if is_unchanged and not is_agent_back and abs(new.at - oldest_report_time) < _REFRESH_INTERVAL_MS:
                 return
@@ -193,8 +199,13 @@ class HostReportRegistry:
         check_report_size(sent)
         crl_senders = {**new.crl_senders, **{crl.issuer: sender for crl in report.crls}}
         new = replace(new, senders=senders, crl_senders=crl_senders)
+        if previous is not None and sender and len(senders) > 1 and self._can_track_senders():
+            new = track_current_senders(new, previous, sender)
         self._evict_until_report_fits(new.key, previous, owner, len(encode_host_report(new)))
         self.publish_report(new)
+
+    def _can_track_senders(self) -> bool:
+        return self._shared.get_data_format() >= formats.CURRENT_SENDERS
 
     async def follow_rename(self, old_key: str, renamed: Certificate, can_read: Callable[[HostReport], bool]) -> None:
         """As the leader, put the new ID into the reports of the hosts that will follow. Raises NotLeader, NoQuorum."""

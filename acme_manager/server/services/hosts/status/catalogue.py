@@ -91,6 +91,11 @@ class HostCatalogue:
             outdated_agents=sum(len(index.online_by_version.get(version)) for version in outdated_versions),
         )
 
+    def list_offline_hosts(self) -> list[HostReport]:
+        """Return the hosts of which no agent reports, except refused hosts, whose agents may be running."""
+        hosts = filter(self.can_dismiss_host, self._reports.offline_hosts())
+        return [host for host in hosts if not self._evaluator.find_refusal(host)]
+
     def get_host(self, access: CertificateAccessFilter, owner: str, name: str) -> HostStatus | None:
         """Return a host's status; None if the host is unknown or not visible."""
         report = self._reports.all_reports().get(f"{owner}/{name}")

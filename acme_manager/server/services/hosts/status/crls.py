@@ -10,6 +10,7 @@ import msgspec
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
+from acme_manager.server.services.hosts.status.refusal import Refusal, is_refused_while_running
 
 
 class HostCrl(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,11 +23,13 @@ class HostCrl(msgspec.Struct, frozen=True, kw_only=True):
     expired: bool
 
 
-def list_most_urgent_crls(host: HostReport, now: datetime) -> list[HostCrl]:
+def list_most_urgent_crls(host: HostReport, now: datetime, refusal: Refusal | None) -> list[HostCrl]:
     """Return the most urgent CRL of each issuer that a host has reported."""
     agent_stopped = has_agent_stopped_reporting(host, now)
     by_issuer = dict[str, HostCrl]()
     for crl in sorted(host.report.crls, key=lambda crl: crl.expires_at):
+        if is_crl_state_unknown(host, crl, refusal):
+            continue
         warning_at = crl.compute_warning_time(agent_stopped=agent_stopped)
         chosen = by_issuer.get(crl.issuer)
         if chosen is None or (not chosen.expiring and warning_at < chosen.warning_at):
@@ -38,6 +41,11 @@ def list_most_urgent_crls(host: HostReport, now: datetime) -> list[HostCrl]:
                 expired=crl.expires_at <= now,
             )
     return list(by_issuer.values())
+
+
+def is_crl_state_unknown(host: HostReport, crl: InstalledCrl, refusal: Refusal | None) -> bool:
+    """Return True if a refused agent has probably replaced the reported CRL: downloads of CRLs need no token."""
+    return not crl.update_failed and (host.was_refused or is_refused_while_running(host, refusal))
 
 
 def iter_crl_transition_times(host: HostReport) -> Iterator[float]:

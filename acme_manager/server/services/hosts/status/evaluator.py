@@ -35,6 +35,7 @@ from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
 from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
+from acme_manager.server.services.hosts.status.refusal import Refusal, find_refusal
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 
@@ -137,9 +138,11 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
     undone: Sequence[str]  # manual steps that its agent has left, with the reasons
     crls: Sequence[HostCrl] = ()
+    installs_crls: bool = False  # also if their state is unknown
     serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
     disconnected_at: datetime | None = None  # since when its agent, which ran as a service, counts as gone
-    is_token_revoked: bool = False  # all tokens with which it has reported are revoked
+    runs_as_service: bool = False
+    refusal: Refusal | None = None  # why the server does not accept the agent's token
 
     @property
     def alert_key(self) -> str:
@@ -194,7 +197,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_managed_certificates(self) -> bool:
         """Whether the host has a certificate or CRL of this owner: its agent may have another owner's token by now."""
-        return bool(self.crls) or any(
+        return self.installs_crls or any(
             deployment.use is not HostDeploymentStatus.GONE for deployment in self.certificates
         )
 
@@ -203,6 +206,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the host has any problem."""
         return any(
             (
+                self.refusal,
                 self.silent,
                 self.disconnected_at,
                 self.problem_deployments,
@@ -218,15 +222,15 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def state(self) -> HostState:
         """The summary of the status."""
-        if self.silent:
+        if self.silent and not self.refusal:
             return HostState.OFFLINE
         return HostState.ATTENTION if self.needs_attention or self.severity.needs_attention else HostState.OK
 
     @property
     def next_step(self) -> str:
         """The runbook's advice for the most urgent problem; empty if there is no problem."""
-        if self.is_token_revoked and self.needs_attention:
-            return load_runbook_entries()[REVOKED_ACCESS_RUNBOOK_KEY].advice
+        if self.refusal:
+            return self.refusal.advice
         if self.expiring_crls:
             return load_runbook_entries()["host CRL"].advice
         other_problems = (
@@ -261,7 +265,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return Severity.BAD
         deployments = self.failed_verifications if self.silent else self.certificates
         severities = {deployment.severity for deployment in deployments}
-        has_warning = self.silent or self.disconnected_at or self.doubled or self.undone or self.expiring_crls
+        is_cut_off = self.refusal or self.silent or self.disconnected_at
+        has_warning = is_cut_off or self.doubled or self.undone or self.expiring_crls
         severities.add(Severity.WARN if has_warning else Severity.GOOD)
         return min(severities, key=operator.attrgetter("rank"))
 
@@ -356,6 +361,7 @@ class HostEvaluator:
         certificates = [self.evaluate_deployment(host, installed) for installed in visible]
         certificates.sort(key=attrgetter("sort_key"))
         is_offline = self.reports.is_offline(host, visible)
+        refusal = self.find_refusal(host)
         return HostStatus(
             owner=host.owner,
             name=host.report.host,
@@ -364,14 +370,16 @@ class HostEvaluator:
             silent=is_offline,
             disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
             gone=self.can_dismiss_host(host),
-            is_token_revoked=self._is_token_revoked(host),
+            runs_as_service=host.keeps_stream or bool(host.disconnected_at),
+            refusal=refusal,
             redelivers=host.report.redelivers,
             doubled=self.reports.is_duplicated(host),
             senders=tuple(host.senders),
             certificates=certificates,
             foreign=() if is_restricted else host.report.foreign,
             undone=() if is_restricted else host.report.undone,
-            crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now()),
+            crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now(), refusal),
+            installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
         )
 
@@ -390,11 +398,12 @@ class HostEvaluator:
         )
 
     def can_dismiss_host(self, host: HostReport) -> bool:
-        """Return True if a host is offline or disconnected, or all tokens that it has reported with are revoked."""
-        return self._is_token_revoked(host) or bool(host.disconnected_at) or self.reports.is_offline(host)
+        """Return True if a host is offline or disconnected, or its agent is refused."""
+        return bool(self.find_refusal(host) or host.disconnected_at) or self.reports.is_offline(host)
 
-    def _is_token_revoked(self, host: HostReport) -> bool:
-        return bool(host.senders) and not any(map(self.state.tokens.get, host.senders))
+    def find_refusal(self, host: HostReport) -> Refusal | None:
+        """Return why a host's agent is refused now; None if the agent is not refused."""
+        return find_refusal(host, self.state.tokens, self.clock.now())
 
     def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         """Return the deployment state of a certificate that a host has reported."""
@@ -527,7 +536,6 @@ def parse_host_alert_key(alert_key: str) -> str | None:
 
 
 HOST_ALERT_PREFIX = "host "
-REVOKED_ACCESS_RUNBOOK_KEY = "host access revoked"
 _EXPIRED_UNMANAGED_ADVICE = (
     "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
     "discovery if no client depends on it."

@@ -18,6 +18,9 @@ _LATEST_UNIX_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # hosts can re
 
 def build_certificate_outage_reason(outage: HostOutage) -> HealthReason:
     """Return the reason for an outage of a managed certificate on a host."""
+    if outage.refusal:
+        message = f"The agent on {outage.prediction.host} is refused, so that host gets no renewed certificate."
+        return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, outage.refusal.reason.value)
     message = f"The agent on {outage.prediction.host} is offline, or a service on that host serves an old certificate."
     return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, "silent")
 

@@ -204,7 +204,7 @@ def _place_by_owner(row: HostRow) -> Mapping[str, object]:
 
 
 def _place_removable(row: HostRow) -> Mapping[str, object]:
-    return {row.status.owner: row.urgency} if row.status.silent and row.status.gone else {}
+    return {row.status.owner: row.urgency} if row.state is HostState.OFFLINE and row.status.gone else {}
 
 
 def _place_online_by_version(row: HostRow) -> Mapping[str, object]:

@@ -18,7 +18,7 @@ from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
-from acme_manager.server.services.hosts.status.crls import is_crl_update_stuck
+from acme_manager.server.services.hosts.status.crls import is_crl_state_unknown, is_crl_update_stuck
 from acme_manager.server.services.hosts.status.evaluator import (
     CertificateFacts,
     HostEvaluator,
@@ -26,6 +26,7 @@ from acme_manager.server.services.hosts.status.evaluator import (
     get_agent_request_deadline,
     serves_deleted_certificate,
 )
+from acme_manager.server.services.hosts.status.refusal import Refusal
 
 
 class OutagePhase(enum.IntEnum):
@@ -42,6 +43,7 @@ class HostOutage(msgspec.Struct, frozen=True):
     phase: OutagePhase
     prediction: PredictedOutage
     is_revoked: bool = False  # set only for a deleted certificate
+    refusal: Refusal | None = None
 
     @property
     def sort_key(self) -> tuple[int, float]:
@@ -58,6 +60,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
 
     evaluator: HostEvaluator
     host: HostReport
+    refusal: Refusal | None
     access: CertificateAccessFilter
     unavailable_issuers: Collection[str]
     now: datetime
@@ -117,11 +120,13 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
     def _predict_crl_outages(self) -> Iterator[HostOutage]:
         """Yield the expiry of each CRL that the host will not replace unless something changes."""
         for crl in self.host.report.crls:
+            if is_crl_state_unknown(self.host, crl, self.refusal):
+                continue
             if crl.issuer in self.unavailable_issuers or is_crl_update_stuck(self.host, crl, self.now):
                 yield self._build_outage(crl.expires_at, crl_issuer=crl.issuer)
 
     def _is_report_stale(self, installed: InstalledCertificate) -> bool:
-        if self.host.disconnected_at:
+        if self.refusal or self.host.disconnected_at:
             return True
         return self.host.last_reported_at(installed) < to_unix_milliseconds(self.now - UNVERIFIED_AFTER)
 
@@ -140,7 +145,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
             host=name,
             crl_issuer=crl_issuer,
         )
-        return HostOutage(phase, prediction)
+        return HostOutage(phase, prediction, refusal=self.refusal)
 
 
 def _estimate_old_certificate_expiry(

@@ -17,6 +17,7 @@ class HostProblemKind(enum.IntEnum):
     OUTDATED = enum.auto()
     MISSING_CHAIN = enum.auto()
     DELETED = enum.auto()
+    REFUSED = enum.auto()
     OFFLINE = enum.auto()
     DISCONNECTED = enum.auto()
     DUPLICATED = enum.auto()
@@ -42,8 +43,10 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
         yield HostFacts(host, HostProblemKind.DUPLICATED, (host.alert_key,))
     for crl in host.expiring_crls:
         yield HostFacts(host, HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
+    if host.refusal and host.has_managed_certificates:
+        yield HostFacts(host, HostProblemKind.REFUSED, (host.refusal.reason.value,), host.reported.timestamp())
     # A disconnected host keeps its alert after a week, because the end of that alert would announce a recovery.
-    if host.disconnected_at and host.has_managed_certificates:
+    elif host.disconnected_at and host.has_managed_certificates:
         yield HostFacts(host, HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
     elif host.silent and host.has_managed_certificates:
         yield HostFacts(host, HostProblemKind.OFFLINE, rank=host.reported.timestamp())
@@ -65,8 +68,8 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
     if deployments:
         details = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
         details += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
-        if host.is_token_revoked:
-            details += ("token revoked",)
+        if host.refusal:  # the advice depends on the reason
+            details += (f"token {host.refusal.reason.name.lower()}",)
         worst_rank = min(deployment.severity.rank for deployment in deployments)
         for deployment in deployments:
             yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key, deployment.outages)

@@ -26,9 +26,11 @@ from acme_manager.server.services.hosts.status.evaluator import (
 from acme_manager.server.services.hosts.status.health import evaluate_host_problem
 from acme_manager.server.services.hosts.status.outages import HostOutage, HostOutagePredictor, OutagePhase
 from acme_manager.server.services.hosts.status.problems import HostFacts, iter_host_problems
+from acme_manager.server.services.hosts.status.refusal import iter_refusal_transition_times
 
 OFFLINE_SEARCH_TERM = "silent"
 DISCONNECTED_SEARCH_TERM = "disconnected"
+REFUSED_SEARCH_TERM = "refused"
 
 
 class Input(enum.IntEnum):
@@ -75,7 +77,12 @@ def build_host_row(
         return None
     now = evaluator.clock.now()
     predictor = HostOutagePredictor(
-        evaluator=evaluator, host=host, access=access, unavailable_issuers=unavailable_issuers, now=now
+        evaluator=evaluator,
+        host=host,
+        refusal=status.refusal,
+        access=access,
+        unavailable_issuers=unavailable_issuers,
+        now=now,
     )
     outages = predictor.predict_outages()
     earliest_outages = dict[str, HostOutage]()
@@ -123,7 +130,7 @@ class _RowInputs:
     def __init__(self, evaluator: HostEvaluator, host: HostReport) -> None:
         self._evaluator = evaluator
         self._host = host
-        self.times = list(iter_crl_transition_times(host))
+        self.times = [*iter_crl_transition_times(host), *iter_refusal_transition_times(host, evaluator.state.tokens)]
         self.dependencies: list[Dependency] = [(Input.TOKEN, token_id) for token_id in host.senders]
         self.dependencies += [(Input.CRL_ISSUER, crl.issuer) for crl in host.report.crls]
         if host.report.foreign:
@@ -158,6 +165,8 @@ class _RowInputs:
 
 def _build_search_text(host: HostStatus) -> str:
     labels = {HOST_USE_LABELS[deployment.use] for deployment in host.certificates}
+    if host.refusal:
+        labels.add(REFUSED_SEARCH_TERM)
     if host.silent:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
     if host.disconnected_at:

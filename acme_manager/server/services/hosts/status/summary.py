@@ -11,6 +11,7 @@ from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 
+_REFUSED = Status(Severity.WARN, "Refused")
 _OFFLINE = Status(Severity.WARN, "Offline")
 _DISCONNECTED = Status(Severity.WARN, "Disconnected")
 _UNVERIFIED_STATES = frozenset({HostDeploymentStatus.UNSEEN, HostDeploymentStatus.INSTALLED})
@@ -21,7 +22,7 @@ def describe_host(host: HostStatus) -> Status:
     problems = list_host_problem_statuses(host)
     if problems:
         worst, *others = problems
-        reason = next((problem.label for problem in others if problem in {_OFFLINE, _DISCONNECTED}), "")
+        reason = next((problem.label for problem in others if problem in {_REFUSED, _OFFLINE, _DISCONNECTED}), "")
         return Status(worst.severity, worst.label, reason)
     if host.severity is Severity.BUSY:
         return Status(Severity.BUSY, HOST_USE_LABELS[HostDeploymentStatus.ARRIVING])
@@ -37,7 +38,9 @@ def list_host_problem_statuses(host: HostStatus) -> list[Status]:
 def _iter_problems(host: HostStatus) -> Iterator[Status]:
     for crl in host.expiring_crls:
         yield Status(Severity.BAD, "CRL expired") if crl.expired else Status(Severity.WARN, "CRL expires soon")
-    if host.silent:
+    if host.refusal:
+        yield _REFUSED
+    elif host.silent:
         yield _OFFLINE
     elif host.disconnected_at:
         yield _DISCONNECTED

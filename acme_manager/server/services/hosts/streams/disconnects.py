@@ -2,6 +2,9 @@
 
 The mark is part of the host's report, so it reaches every node and survives restarts. An agent that runs from cron
 never has a stream, so its host is never marked.
+
+A second mark says that the agent was refused. Between a token's extension and the agent's next run, only that mark
+shows that the reported CRLs are out of date.
 """
 
 from __future__ import annotations
@@ -21,7 +24,9 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.status.refusal import find_refusal, is_refused_while_running
 from acme_manager.server.services.hosts.streams.presence import HostPresence
+from acme_manager.server.services.state.state import ClusterState
 
 _CHECK_INTERVAL_SECONDS = 30.0
 # Five minutes, which is enough for a reboot. Counting checks leaves out any time in which the leader itself was down.
@@ -36,6 +41,7 @@ class DisconnectDetector:
     ring: ClusterPort
     presence: HostPresence
     reports: HostReportRegistry
+    state: ClusterState
     clock: Clock
 
     async def check_forever(self) -> None:
@@ -64,6 +70,8 @@ class DisconnectDetector:
                 missed_checks[key] = previously_missed.get(key, 0) + 1
                 if missed_checks[key] > _MAX_MISSED_CHECKS:
                     updated = replace(host, disconnected_at=to_unix_milliseconds(self.clock.now()))
+            if self._needs_refusal_mark(host):
+                updated = replace(updated or host, was_refused=True)
             if updated is not None and updates < _MAX_UPDATES_PER_CHECK:
                 updates += 1
                 with suppress(InvalidRequest):  # earlier releases accepted host names that can't be stored
@@ -72,3 +80,9 @@ class DisconnectDetector:
             with suppress(AcmeManagerError):  # the periodic run retries, and raises an alert
                 await self.reports.collection.flush()
         return missed_checks
+
+    def _needs_refusal_mark(self, host: HostReport) -> bool:
+        if host.was_refused or not host.report.crls or not self.state.loaded.is_set():
+            return False
+        refusal = find_refusal(host, self.state.tokens, self.clock.now())
+        return is_refused_while_running(host, refusal) and self.ring.get_data_format() >= formats.REFUSED_HOSTS

@@ -42,6 +42,7 @@ def build_agent_streams(
     open_streams.set_function(lambda: streams.open_count)
     deps.tasks.on_every_node.add_loops(streams.monitor_node_forever, streams.presence.publish_forever)
     detector = DisconnectDetector(
+        state=deps.state,
         ring=deps.ring,
         presence=streams.presence,
         reports=reports,

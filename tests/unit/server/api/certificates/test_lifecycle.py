@@ -206,7 +206,11 @@ async def test_owners_do_not_see_each_other() -> None:
         ("Bearer " + base64.b64encode(b"no colon").decode(), "invalid token format"),
         ("Bearer " + base64.b64encode(b"nobody:s").decode(), "token id 'nobody' not found"),
         ("Bearer " + base64.b64encode(b"t-alice-:wrong").decode(), "invalid token"),
-        ("Bearer " + base64.b64encode(b"t-old-:s").decode(), "token expired"),
+        (
+            "Bearer " + base64.b64encode(b"t-old-:s").decode(),
+            "token expired: ask an administrator to run 'acme-manager token extend t-old- --duration 1y'. After an "
+            "extension, this client works again without a change",
+        ),
     ],
 )
 async def test_invalid_bearer_token_gets_go_error_message(header: str | None, message: str) -> None:

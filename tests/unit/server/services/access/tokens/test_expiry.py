@@ -16,6 +16,7 @@ from acme_manager.common.errors import NotAuthenticated, StorageDenied, StorageU
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.server.services.access.tokens.cleanup import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage
+from tests.unit.server.services.access.tokens.cleaner import make_token_cleaner
 from tests.unit.server.services.harness import Harness, MovableClock, open_harness, token_params
 
 
@@ -37,9 +38,7 @@ class _Setting:
 async def _setting(**options: Any) -> AsyncIterator[_Setting]:
     clock, registry = MovableClock(), CollectorRegistry()
     async with open_harness(clock=clock, **options) as harness:
-        yield _Setting(
-            harness, clock, ExpiredTokenCleaner(harness.tokens, harness.cluster, registry, harness.audit), registry
-        )
+        yield _Setting(harness, clock, make_token_cleaner(harness, registry), registry)
 
 
 async def test_an_expired_token_is_refused_at_once_and_disappears_with_its_history() -> None:
@@ -120,7 +119,7 @@ async def test_removal_failure_fails_the_run_but_other_tokens_are_removed() -> N
     clock = MovableClock()
     async with open_harness(Guarded(clock), clock=clock) as harness:
         registry = CollectorRegistry()
-        worker = ExpiredTokenCleaner(harness.tokens, harness.cluster, registry, harness.audit)
+        worker = make_token_cleaner(harness, registry)
         for username in ("eve", "bob", "eve"):
             await harness.tokens.create_token(token_params(username=username, duration="1m"))
         clock.at += timedelta(minutes=1)
@@ -143,11 +142,7 @@ async def test_replacing_a_token_during_its_removal_reports_an_error() -> None:
     async with open_harness(Slow(clock), clock=clock) as harness, trio.open_nursery() as nursery:
         token, _ = await harness.tokens.create_token(token_params(duration="1m"))
         clock.at += timedelta(minutes=1)
-        nursery.start_soon(
-            ExpiredTokenCleaner(
-                harness.tokens, harness.cluster, CollectorRegistry(), harness.audit
-            ).report_and_remove_expired
-        )
+        nursery.start_soon(make_token_cleaner(harness, CollectorRegistry()).report_and_remove_expired)
         await reached.wait()
 
         async def replace() -> None:

@@ -1,0 +1,90 @@
+"""Finds out whether the server refuses a host's agent.
+
+The answer follows from the tokens and from accepted reports. Refused requests are no evidence, because anybody who
+knows a token's ID can send them.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from datetime import datetime
+from typing import NamedTuple
+
+from acme_manager.domain.access.token import Token, has_token_expired, parse_token_expiry
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds
+from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER, UNVERIFIED_AFTER, HostReport
+from acme_manager.server.services.state.tables import ObservableTable
+
+
+class RefusalReason(enum.StrEnum):
+    """Why an agent is refused. The values are the keys of runbook entries."""
+
+    EXPIRED = "host token expired"
+    SUPERSEDED = "host secret superseded"
+    REVOKED = "host access revoked"
+
+
+class Refusal(NamedTuple):
+    """The refusal of an agent's token. `since` is None for a revoked token, which has no record."""
+
+    reason: RefusalReason
+    token_id: str
+    since: datetime | None = None
+
+    @property
+    def advice(self) -> str:
+        """The step that readmits the agent."""
+        return get_runbook_entry(self.reason).advice
+
+
+def find_refusal(host: HostReport, tokens: ObservableTable[Token], now: datetime) -> Refusal | None:
+    """Return why a host's agent is refused; None if the agent has a valid secret, as far as the server knows.
+
+    If only some of a host's agents are refused, the host counts as refused once an agent's reports are overdue.
+    """
+    refusals = [_check_token(host, token_id, tokens.get(token_id), now) for token_id in host.current_senders]
+    has_overdue_agent = bool(host.earlier) and from_unix_milliseconds(host.oldest_report_time) < now - OFFLINE_AFTER
+    if all(refusals) or has_overdue_agent:
+        return next(filter(None, reversed(refusals)), None)
+    return None
+
+
+def is_refused_while_running(host: HostReport, refusal: Refusal | None) -> bool:
+    """Return True if an agent is refused, and is not known to have stopped before the refusal began."""
+    if refusal is None:
+        return False
+    if refusal.since is None or not host.disconnected_at:
+        return True
+    return refusal.since <= from_unix_milliseconds(host.disconnected_at)
+
+
+def iter_refusal_transition_times(host: HostReport, tokens: ObservableTable[Token]) -> Iterator[float]:
+    """Yield the Unix times at which a secret of the host's tokens ends."""
+    for token in filter(None, map(tokens.get, host.current_senders)):
+        yield parse_token_expiry(token.expires).timestamp()
+        if token.renewal is not None and token.renewal.earlier_expires:
+            yield parse_token_expiry(token.renewal.earlier_expires).timestamp()
+
+
+def _check_token(host: HostReport, token_id: str, token: Token | None, now: datetime) -> Refusal | None:
+    if token is None:
+        return Refusal(RefusalReason.REVOKED, token_id)
+    # An agent that has just been given the new secret needs some time to report with that secret.
+    is_absent = host.disconnected_at or from_unix_milliseconds(host.oldest_report_time) < now - UNVERIFIED_AFTER
+    superseded_at = _find_end_of_old_secret(token, host.sender_times.get(token_id, host.at))
+    if is_absent and superseded_at is not None and superseded_at <= now:
+        return Refusal(RefusalReason.SUPERSEDED, token_id, superseded_at)
+    if has_token_expired(token, now):
+        return Refusal(RefusalReason.EXPIRED, token_id, parse_token_expiry(token.expires))
+    return None
+
+
+def _find_end_of_old_secret(token: Token, reported_at: int) -> datetime | None:
+    """Return when the secret of an agent with this last report ends; None if the agent may have the newest secret."""
+    if token.renewal is None or not token.renewal.hash:  # a person has created the newest secret
+        return from_unix_milliseconds(token.updated_at) if reported_at < token.updated_at else None
+    if token.updated_at <= reported_at + MILLISECONDS_PER_DAY:  # this agent may have renewed the token
+        return None
+    return parse_token_expiry(token.renewal.earlier_expires)
