@@ -74,7 +74,8 @@ def test_first_certificate_goes_from_empty_form_to_host(
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("#flash")).to_contain_text("has been issued")
     page.get_by_role("link", name="Install", exact=True).click()
-    page.get_by_role("link", name="Create a token for first").click()
+    script_token_form = page.get_by_role("link", name="Create an API token").get_attribute("href") or ""
+    page.get_by_role("link", name="Create an agent token").click()
     page.get_by_role("button", name="Create token").click()
     expect(page.get_by_text("Copy the token now")).to_be_visible()
     assert admin.clicks() == 4
@@ -90,15 +91,18 @@ def test_first_certificate_goes_from_empty_form_to_host(
             text = text.replace(place, here)
         return text
 
-    curl = "With curl, for anything else"
-    for step in (1, 2):
-        subprocess.run(["sh", "-ec", lines(curl, step)], cwd=tmp_path, check=True)
+    subprocess.run(["sh", "-ec", lines("nginx", 1)], cwd=tmp_path, check=True)
     (tmp_path / "client-config.yml").write_text(lines("nginx", 2))
     settings = dict(line.split("=", 1) for line in lines("nginx", 3).splitlines())
     token = (tmp_path / "token").read_text().strip()
     agent = Agent(url=settings["ACME_MANAGER_URL"], token=token, folder=tmp_path)
     assert behind.call(agent.once, settings["FLAGS"]).exit_code == 0
     chain, key = (line.split()[1].rstrip(";") for line in lines("nginx", 5).splitlines()[-2:])
+
+    admin.go(script_token_form)
+    page.get_by_role("button", name="Create token").click()
+    for step in (1, 2):
+        subprocess.run(["sh", "-ec", lines("With curl, for anything else", step)], cwd=tmp_path, check=True)
     assert Path(key).read_text().split() == (tmp_path / "host.example.test.key").read_text().split()
     assert Path(chain).read_text().split() == (tmp_path / "host.example.test.fullchain.pem").read_text().split()
 

@@ -105,17 +105,34 @@ def _find_host(client: ApiClient, name: str, owner: str | None) -> JsonObject:
     examples="""
     acme-manager host list
     acme-manager host list offline
+    acme-manager host list --tokens-without-host
     """,
 )
 @search_argument
 @click.option("--owner", metavar="OWNER", help="Only hosts of this owner.")
-@click.option("--unreported", is_flag=True, help="List enrolled hosts that have never reported. For administrators.")
+@click.option("--unreported", is_flag=True, help="List enrolled hosts without a report. For administrators.")
+@click.option(
+    "--tokens-without-host",
+    is_flag=True,
+    help="List the agent tokens, and the tokens that never expire, that no listed host uses. For administrators.",
+)
 @limit_option
 @click.pass_obj
 def list_hosts(
-    session: Session, words: tuple[str, ...], owner: str | None, unreported: bool, limit: int | None
+    session: Session,
+    *,
+    words: tuple[str, ...],
+    owner: str | None,
+    unreported: bool,
+    tokens_without_host: bool,
+    limit: int | None,
 ) -> None:
     """List hosts, most urgent first."""
+    if unreported and tokens_without_host:
+        raise InvalidInput("--tokens-without-host already includes the hosts of --unreported", "Omit --unreported.")
+    if tokens_without_host:
+        _print_tokens_without_host(session, words, owner, limit)
+        return
     if unreported:
         hosts = [
             host
@@ -130,6 +147,27 @@ def list_hosts(
     session.print_list(
         hosts, merge_status_columns(_COLUMNS), empty="No hosts. To add one, run 'acme-manager host add CERTIFICATE'."
     )
+
+
+def _print_tokens_without_host(session: Session, words: Iterable[str], owner: str | None, limit: int | None) -> None:
+    tokens = [
+        token
+        for token in session.admin_client.get_all("/hosts/tokens-without-host")
+        if owner in {None, token["owner"]}
+        and all(word in f"{token['id']} {token['token_name']} {token['purpose']}" for word in words)
+    ]
+    tokens.sort(key=lambda token: token["last_used_at"] or "")
+    columns: Columns = {
+        "ID": "id",
+        "Name": lambda token: token["token_name"] or token["purpose"],
+        "Owner": "owner",
+        "Kind": lambda token: token["machine"] or "api",
+        "Expires": lambda token: token["expires"].partition(" ")[0],
+        "Last used": lambda token: (token["last_used_at"] or "no use recorded").partition("T")[0],
+    }
+    session.print_list(tokens[:limit], columns, empty="No tokens without a listed host.")
+    if tokens and not session.json:
+        print_note("To end a token's access, run 'acme-manager token revoke ID'.")
 
 
 @group.command("show", examples="acme-manager host show web-3")
@@ -333,6 +371,11 @@ def prune_hosts(session: Session, yes: bool) -> None:
         session.print_result({"hosts": 0}, "There are no offline hosts that you may remove.")
         return
     session.print_result(result, f"Removed {format_count(result['hosts'], 'host')}.")
+    print_note(
+        "Removed hosts keep their access until their tokens expire or are revoked. To list these tokens, run as an "
+        f"administrator: {format_command('host', 'list', '--tokens-without-host')}",
+        "yellow",
+    )
 
 
 @group.command(

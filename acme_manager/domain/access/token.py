@@ -180,6 +180,11 @@ class Token:
         return self.origin.parent.startswith(INSTALL_COMMAND_PARENT)
 
     @property
+    def is_for_agent(self) -> bool:
+        """Whether the token was created for an agent, also by a release without machine tokens."""
+        return self.machine == MachineKind.AGENT or bool(self.host)
+
+    @property
     def actor_label(self) -> str:
         """The text that identifies the token in the audit log and in approvals; empty if it has only an ID."""
         return self.purpose or self.token_name

@@ -223,6 +223,13 @@ def format_audit_actor(account_id: str) -> str:
     return ACME_ACCOUNT_ACTOR_PREFIX + account_id + (f" with {program}" if program else "")
 
 
+def record_account_token_use(account_id: str) -> None:
+    """Record an account's request as a use of its token, unless the account has no access."""
+    token = current_services().acme_clients.find_effective_token(account_id)
+    if token is not None:
+        current_services().activity.fetches.record_token_use_outside_api(token.id)
+
+
 def require_signature(handler: RouteHandler) -> RouteHandler:
     """Decorate a handler to verify the request, and to receive the verified request as its first argument."""
 
@@ -239,6 +246,7 @@ def require_signature(handler: RouteHandler) -> RouteHandler:
             request.actor = format_audit_actor(verified.account.id)
             acquire_request_slot(verified.account.owner)
             request.purpose = current_services().access.tokens.get_actor_purpose(f"token {verified.account.token}")
+            record_account_token_use(verified.account.id)
         return await handler(verified, **arguments)
 
     return verify_and_handle

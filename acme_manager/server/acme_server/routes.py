@@ -43,6 +43,7 @@ from acme_manager.server.acme_server.middleware import (
     current_acme_server,
     current_client_behavior,
     format_audit_actor,
+    record_account_token_use,
     require_signature,
     run_on_leader_with_retries,
 )
@@ -203,6 +204,7 @@ async def register_account(request: VerifiedAcmeRequest) -> Response:
         )
     http_request.owner = account.owner
     http_request.actor = format_audit_actor(account.id)
+    record_account_token_use(account.id)
     if account.token:
         http_request.set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=account.token))
         http_request.purpose = current_services().access.tokens.get_actor_purpose(f"token {account.token}")

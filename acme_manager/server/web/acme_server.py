@@ -104,6 +104,11 @@ async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
     """Show a token's EAB credentials to those who manage the token, or to a viewer who logged in with it."""
     token = _get_token_for_eab(viewer, form["id"])
     current_request().set_audit_subject(token)
+    return await render_eab_credentials_page(viewer, token)
+
+
+async def render_eab_credentials_page(viewer: Viewer, token: Token) -> Response:
+    """Render the EAB credentials of a token that the viewer manages or holds, with the commands for each client."""
     credentials = await get_eab_credentials(token, viewer if viewer.can_manage_tokens() else None)
     name = suggest_example_domain(token.domains)
     client_guides = [

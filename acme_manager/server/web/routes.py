@@ -22,6 +22,7 @@ from acme_manager.server.web import (
 from acme_manager.server.web.access import (
     approvals,
     login,
+    machine_tokens,
     offboarding,
     restore_review,
     teams,
@@ -51,6 +52,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     search.routes,
     token_list.routes,
     tokens.routes,
+    machine_tokens.routes,
     teams.routes,
     offboarding.routes,
     users.routes,

@@ -179,7 +179,11 @@ def _token_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("token-create-error", admin, "token-create", submit("Create token"), status=400)
     prefilled = f"token-create?certificate={'/'.join(SHOP.values())}"
     yield Scene("token-created", admin, prefilled, submit("Create token"))
-    for action in ("replace", "rotate", "limit", "revoke"):
+    yield Scene("agent-token-create", admin, "agent-token-create", expand)
+    yield Scene("agent-token-created", admin, f"agent-{prefilled}", submit("Create token"))
+    yield Scene("acme-client-create", admin, "acme-client-create")
+    yield Scene("tokens-without-host", admin, "tokens?type=without-host")
+    for action in ("replace", "extend", "rotate", "limit", "revoke"):
         yield Scene(f"token-{action}", admin, f"token-{action}?{token}")
     yield Scene("token-revoke-error", admin, f"token-revoke?{token}", submit("Revoke token"), status=400)
     yield Scene("token-access-review", admin, f"access-review?token={data.token_id}")

@@ -135,7 +135,7 @@ def _describe_usage(usage: JsonObject | None) -> list[tuple[str, str]]:
     unlisted_count = usage["certificate_count"] - len(usage["certificate_names"])
     if unlisted_count:
         downloads += f" and {unlisted_count:,} more"
-    last_use = "no use recorded in the last month"
+    last_use = "no use recorded"
     if usage["last_used_at"]:
         last_use = f"around {usage['last_used_at'].partition('T')[0]}"
     return [("Can download", downloads), ("Last used", last_use)]

@@ -21,7 +21,7 @@ class TokenUsageResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `certificate_count`: how many certificates the token can download until it expires.
     - `certificate_names`: the first ten of these certificates.
-    - `last_used_at`: the last recorded request within 32 days, give or take a day.
+    - `last_used_at`: the last recorded use in the API, in the web UI or by an ACME client, give or take a day.
     """
 
     certificate_count: int
@@ -40,5 +40,5 @@ async def describe_token_usage(token: Token) -> TokenUsageResponse:
     return TokenUsageResponse(
         certificate_count=len(titles),
         certificate_names=heapq.nsmallest(_MAX_LISTED_CERTIFICATES, titles),
-        last_used_at=services.activity.fetches.last_token_use(token.id),
+        last_used_at=services.activity.fetches.last_token_activity(token.id),
     )

@@ -45,7 +45,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     - `hosts`: the hosts that have reported with the token.
     - `endpoint_count`: the number of monitored endpoints that these hosts check.
     - `in_use`: true if hosts, ACME clients or API clients depend on the token, as in POST `/api/v1/impact`.
-    - `last_used_at`: the last recorded request within 32 days, give or take a day.
+    - `last_used_at`: the last recorded use, give or take a day.
     - `usage_unknown`: true if the token may have other users, because records of use are lost or unreadable.
     - `keeps_secret`: true if a hand-over keeps the secret, because the server has never shown it to the person.
     """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from operator import attrgetter
 from typing import Annotated
 
@@ -12,6 +13,7 @@ from quart import Blueprint, Response
 from acme_manager.common.build import is_older_version
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.times import format_rfc3339
@@ -130,11 +132,26 @@ class HostCountResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnreportedHostResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A host that was enrolled, but has never sent a report."""
+    """A host that was enrolled, but has never sent a report or was removed from the list."""
 
     owner: str
     name: str
     token_id: str
+
+
+class TokenWithoutHostResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A token that no listed host uses. `machine` and `expires` are as in GET `/api/v1/token`.
+
+    `last_used_at` is the last recorded use, give or take a day.
+    """
+
+    id: str
+    owner: str
+    token_name: str
+    purpose: str
+    machine: str
+    expires: str
+    last_used_at: datetime | None
 
 
 class AgentUpgradeResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -235,6 +252,7 @@ async def remove_host(owner: str, name: str) -> Response:
     needs the scope `update` and access to all certificates of its owner, and the host must be `removable`:
     disconnected, offline for seven days, or without a valid token.
 
+    The host keeps its access until its token is revoked: see `/api/v1/hosts/tokens-without-host`.
     `revoke_tokens=true` requires the admin API key, and works for hosts that were enrolled with the install command.
     The host's certificates stay valid: use `/api/v1/hosts/lock-out` for a compromised host.
     """
@@ -257,6 +275,7 @@ async def remove_offline_hosts() -> Response:
     """Remove all offline hosts from the list.
 
     A token needs the scope `update`, and access to all certificates of its owner. Returns 404 if no host is offline.
+    The hosts' tokens are not revoked.
     """
     return json_response(HostCountResponse(hosts=await dismiss_hosts(await require_viewer())))
 
@@ -277,14 +296,38 @@ async def redeploy_host(owner: str, name: str) -> Response:
 @routes.get("/unreported")
 @describe_admin_route({200: list[UnreportedHostResponse]}, query=PageQuery, problems=(400, 401, 503))
 async def list_unreported_hosts() -> Response:
-    """List the enrolled hosts that have never reported.
+    """List the enrolled hosts that have never reported, or were removed from the list.
 
     If you don't recognize a host, its enrollment token may have been stolen: revoke the host's token.
     """
     return await paginate_as_json(
-        lambda: current_services().hosts.enrollment.find_tokens_without_reports(current_services().hosts.reports),
+        current_services().hosts.tokens_without_host.list_enrolled,
         lambda token: (token.id,),
         lambda token: UnreportedHostResponse(owner=token.username, name=token.host, token_id=token.id),
+    )
+
+
+@routes.get("/tokens-without-host")
+@describe_admin_route({200: list[TokenWithoutHostResponse]}, query=PageQuery, problems=(400, 401, 503))
+async def list_tokens_without_listed_host() -> Response:
+    """List the tokens of agents, and the tokens that never expire, that no listed host uses.
+
+    ACME clients and scripts are never listed as hosts, so check the last use before you revoke a token.
+    """
+
+    def to_response(token: Token) -> TokenWithoutHostResponse:
+        return TokenWithoutHostResponse(
+            id=token.id,
+            owner=token.username,
+            token_name=token.token_name,
+            purpose=token.purpose,
+            machine=token.machine,
+            expires=token.expires,
+            last_used_at=current_services().activity.fetches.last_token_activity(token.id),
+        )
+
+    return await paginate_as_json(
+        current_services().hosts.tokens_without_host.list_all, lambda token: (token.id,), to_response
     )
 
 

@@ -56,6 +56,7 @@ _BATCH_INTERVAL_SECONDS = 10.0  # gives the leader time to see a node's previous
 
 KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its download
 MANUAL_DOWNLOAD_PROGRAM = "manual-download"  # recorded instead of the browser or the interactive CLI
+_OUTSIDE_API_PROGRAM = "outside API"  # for ACME clients and the web UI; no caller's program has a space
 
 
 class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -83,6 +84,11 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     def is_manual(self) -> bool:
         """Whether a person has downloaded a copy, which later versions don't replace automatically."""
         return self.program == MANUAL_DOWNLOAD_PROGRAM
+
+    @property
+    def is_token_use(self) -> bool:
+        """Whether the record is about a token instead of a certificate. Such a record names no caller."""
+        return not self.by
 
     @property
     def caller(self) -> tuple[str, str, str]:
@@ -117,6 +123,10 @@ def _select_latest_callers(
     return tuple(selected[:_MAX_CALLERS_PER_CERTIFICATE])
 
 
+def _have_records_expired(records: Sequence[CertificateFetch], now: datetime) -> bool:
+    return not records or (not records[0].is_token_use and records[0].when < now - _RETENTION)
+
+
 # By the key of a certificate, or the ID of a token.
 USAGE = Declaration[tuple[CertificateFetch, ...]](
     kind=keys.USAGE,
@@ -125,8 +135,8 @@ USAGE = Declaration[tuple[CertificateFetch, ...]](
     layout=GrowingShards(),
     sharing=ShareValues("fetch/"),
     retention=Retention(
-        "90 days after the last use, or until the certificate or token is deleted",
-        lambda fetches, now: not fetches or fetches[0].when < now - _RETENTION,
+        "Until the certificate or token is deleted; downloads at most 90 days after the last download",
+        _have_records_expired,
     ),
     references={
         Relation.API_CLIENT_HAS_CERTIFICATE: lambda key, _fetches: [key] if "/" in key else [],
@@ -207,21 +217,34 @@ class CertificateFetchLog:
         )
 
     def record_token_use(self, token_id: str) -> None:
-        """Record a use of a token, once a day. Never raises, and takes microseconds."""
+        """Record an API request with a token, once a day. Never raises, and takes microseconds."""
         self._queue_record(
             token_id, CertificateFetch(by="", address="", program="", at=to_unix_milliseconds(self._clock.now()))
         )
+
+    def record_token_use_outside_api(self, token_id: str) -> None:
+        """Record a use of a token by an ACME client or in the web UI, once a day. Never raises."""
+        if self._ring.get_data_format() >= formats.MACHINE_TOKENS:  # earlier releases would infer an API client
+            now = to_unix_milliseconds(self._clock.now())
+            self._queue_record(token_id, CertificateFetch(by="", address="", program=_OUTSIDE_API_PROGRAM, at=now))
 
     def record_first_uses_after(self, restored_at: datetime) -> None:
         """Record each caller's first request after a restore of storage, however recent its previous request is."""
         self._gap.restored_at = to_unix_milliseconds(restored_at)
 
     def last_token_use(self, token_id: str) -> datetime | None:
-        """Return a token's last use, give or take a day; None if it was unused for longer than a monthly job's
-        interval.
+        """Return a token's last API request, give or take a day, if the token counts as recently used.
+
+        Returns None if the token was unused for longer than a monthly job's interval.
         """
         since = self._clock.certainly_passed_time() - _TOKEN_USE_WINDOW
-        return next((use.when for use in self._usage.table.get(token_id) or () if use.when > since), None)
+        last_use = _find_last_api_use(self._usage.table.get(token_id) or ())
+        return last_use if last_use and last_use > since else None
+
+    def last_token_activity(self, token_id: str) -> datetime | None:
+        """Return a token's last recorded use in any interface, give or take a day, however long ago that use was."""
+        uses = self._usage.table.get(token_id)
+        return uses[0].when if uses else None
 
     def get_download_gap_end(self, certificate: Certificate | None) -> datetime | None:
         """Return the time before which downloads are unknown, or None if no download that still counts is lost."""
@@ -328,8 +351,13 @@ class CertificateFetchLog:
         if fetch in merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)
-            if not recorded or fetch.when - recorded[0].when > _TOKEN_USE_WINDOW:  # storage says "not in use"
+            last_use = _find_last_api_use(recorded)
+            if last_use is None or fetch.when - last_use > _TOKEN_USE_WINDOW:  # storage says "not in use"
                 self._usage.request_early_flush()
+
+
+def _find_last_api_use(records: Sequence[CertificateFetch]) -> datetime | None:
+    return next((record.when for record in records if record.program != _OUTSIDE_API_PROGRAM), None)
 
 
 def _find_first_issuance(certificate: Certificate) -> int:
@@ -348,7 +376,7 @@ def _merge_into_latest_fetches(
     fetch: CertificateFetch, recorded: Sequence[CertificateFetch], restored_at: int
 ) -> tuple[CertificateFetch, ...]:
     """Return the latest callers including this one; empty if there is nothing to update."""
-    min_interval_ms = _RECORD_INTERVAL_MS if fetch.by else _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1)
+    min_interval_ms = _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1) if fetch.is_token_use else _RECORD_INTERVAL_MS
     # A request from before the restore must not hide the first request after the restore.
     recent = [other for other in recorded if other.at > restored_at] if fetch.at > restored_at else recorded
     recent = [other for other in recent if other.at >= fetch.version_issued_at]

@@ -18,6 +18,7 @@ from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonito
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
+from acme_manager.server.services.hosts.access.tokens_without_host import TokensWithoutHost
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -44,6 +45,7 @@ class HostServices:
     enrollment: HostEnrollment
     token_binder: HostTokenBinder
     access: HostAccessInspector
+    tokens_without_host: TokensWithoutHost
     catalogue: HostCatalogue
     streams: AgentStreams
 
@@ -114,6 +116,7 @@ def build_host_services(
         enrollment=inspector.enrollment,
         token_binder=token_binder,
         access=inspector,
+        tokens_without_host=TokensWithoutHost(state=deps.state, reports=reports),
         catalogue=catalogue,
         streams=build_agent_streams(deps, activity, access, reports, catalogue, isolation),
     )

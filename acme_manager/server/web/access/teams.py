@@ -208,6 +208,7 @@ def _team_to_form(team: Team) -> Form:
     for name, value in team.settings.items():
         text = " ".join(value) if isinstance(value, tuple) else str(value or "")
         fields[name] = (text,)
+    fields["allow_lasting_tokens"] = ("on" if team.allow_lasting_tokens else "",)
     checked_issuers = tuple(issuer for issuer in _list_issuer_choices(team.issuers) if issuer in team.issuers)
     return Form({**fields, "groups": ("\n".join(team.groups),), "issuers": checked_issuers or ("",)})
 
@@ -221,6 +222,7 @@ def _parse_team_form(form: Form) -> Team:
         most_certificates=form.get_int("most_certificates"),
         orders_a_week=form.get_int("orders_a_week"),
         max_token_days=form.get_int("max_token_days"),
+        allow_lasting_tokens=form.is_checked("allow_lasting_tokens"),
         groups=_add_checked_values(typed_groups, form.get_values("add_groups")),
         contact=form["contact"],
         guards=_add_checked_values(form.get_words("guards"), form.get_values("add_guards")),

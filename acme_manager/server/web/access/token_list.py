@@ -17,6 +17,7 @@ from acme_manager.common.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
 from acme_manager.domain.access.token import (
     EXPIRY_NOTICE,
     NEVER_EXPIRES,
+    MachineKind,
     Token,
     estimate_secret_creation_time,
     is_credential_expiring_soon,
@@ -46,6 +47,7 @@ routes = Blueprint("ui_token_list", __name__, url_prefix="/ui")
 
 YEAR_DAYS = 365
 _RENEWAL_EXTENSION_THRESHOLD = timedelta(days=180)  # the pages offer to extend a shorter renewal period
+_WITHOUT_HOST_TYPE = "without-host"
 
 
 class TokensPageQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +92,7 @@ class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
     severity: Severity
     label: str
     host_count: int
+    last_used_at: datetime | None
     offered_renewal_days: int
 
 
@@ -129,6 +132,7 @@ async def show_tokens_page() -> Response:
         filters=filters,
         owner_options=[(owner, reveal_hidden_whitespace(owner)) for owner in owners],
         creator_options=[(creator, creator) for creator in creators],
+        type_options=_list_type_options(filters["type"]),
         selected_status=selected_status,
         status_badges=_STATUS_BADGES,
         status_counts=Counter(status for _, status in matches),
@@ -184,14 +188,29 @@ def _get_sort_key(token: Token, *, sees_people: bool) -> SortKey:
     return token.username, title.casefold()[:MAX_SORT_TEXT_LENGTH], token.id
 
 
+def _list_type_options(selected_type: str) -> list[tuple[str, str]]:
+    options = [("host", "Agent tokens")]
+    if current_services().settings.config.acme_server.url or selected_type == MachineKind.ACME_CLIENT:
+        options.append((MachineKind.ACME_CLIENT, "ACME clients"))
+    return [*options, ("api", "Other tokens"), (_WITHOUT_HOST_TYPE, "No listed host")]
+
+
+def _get_token_type(token: Token) -> str:
+    if token.is_for_agent:
+        return "host"
+    return token.machine or "api"
+
+
 async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], sees_people: bool) -> list[Token]:
     words = parse_search_terms(filters["q"])
+    if filters["type"] == _WITHOUT_HOST_TYPE:
+        ids_without_host = {token.id for token in await current_services().hosts.tokens_without_host.list_all()}
+        tokens = [token for token in tokens if token.id in ids_without_host]
     matching = list[Token]()
     async for token in CooperativeIterator(filter_tokens_by_creator(tokens, filters["created_by"])):
-        token_type = "host" if token.host else "api"
         if (
             filters["owner"] in {"", token.username}
-            and filters["type"] in {"", token_type}
+            and filters["type"] in {"", _WITHOUT_HOST_TYPE, _get_token_type(token)}
             and token_matches_search(token, words, sees_people=sees_people)
         ):
             matching.append(token)
@@ -199,18 +218,26 @@ async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], se
 
 
 def _build_token_row(token: Token, now: datetime) -> TokenRow:
-    severity, label = _STATUS_BADGES[get_token_status(token, now)]
+    status = get_token_status(token, now)
+    severity, label = _STATUS_BADGES[status]
+    if token.machine and status is TokenStatus.PERMANENT:  # as intended
+        severity = Severity.GOOD
     return TokenRow(
         token=token,
         severity=severity,
         label=label,
         host_count=current_services().hosts.reports.count_hosts_using_token(token.id),
+        last_used_at=current_services().activity.fetches.last_token_activity(token.id),
         offered_renewal_days=get_max_renewal_days(token) if _should_offer_renewal_extension(token, now) else 0,
     )
 
 
 def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
     """Return whether a valid, expiring token can't be renewed, or only for a short time."""
+    if token.machine:  # the renewal period replaces the end date, which must not move closer
+        remaining = parse_token_expiry(token.expires) - now
+        threshold = min(_RENEWAL_EXTENSION_THRESHOLD, timedelta(days=get_max_renewal_days(token)))
+        return timedelta(0) < remaining <= threshold
     until = parse_timestamp(token.renewal.until) if token.renewal else None
     return (
         current_services().access.tokens.cluster_supports_format(formats.RENEWED_TOKENS)

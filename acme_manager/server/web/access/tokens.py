@@ -1,4 +1,4 @@
-"""The pages that create, edit, rotate and revoke API tokens.
+"""The pages that create, edit, extend, rotate and revoke API tokens.
 
 Administrators manage all tokens, and teams their own. A new secret is shown only once.
 """
@@ -14,24 +14,22 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import InvalidRequest, TokenNotFound
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS
-from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.access.patterns import validate_pattern_complexity
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
+    MachineKind,
     Scope,
     Token,
     append_creator_to_purpose,
     compute_latest_token_expiry,
+    has_token_expired,
     parse_token_expiry,
     parse_token_lifetime,
     remove_issuer_grants,
 )
-from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import format_certificate_title
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import TokenParams
-from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.actions.access.acme_accounts import list_active_acme_accounts
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import (
@@ -40,30 +38,26 @@ from acme_manager.server.actions.access.tokens import (
     analyze_token_update,
     audit_ended_acme_accounts,
     audit_token_change,
+    extend_token_with_audit,
 )
-from acme_manager.server.actions.certificates.details import find_visible_certificate
-from acme_manager.server.http_server.endpoint import current_server_endpoint
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.access.tokens.installs import apply_installs
-from acme_manager.server.services.access.tokens.lifetime import LIMITED_MACHINE_DAYS
 from acme_manager.server.services.access.tokens.service import compute_secret_version, compute_token_version
 from acme_manager.server.services.access.tokens.update_fields import (
     ALL_TOKEN_FIELDS,
     get_sent_installs,
     token_to_params,
 )
-from acme_manager.server.services.access.tokens.validation import normalize_token_params
 from acme_manager.server.services.impact.model import Impact, ImpactAction
-from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
-from acme_manager.server.web.access.token_coverage import (
-    MAX_CHOSEN_CERTIFICATES,
-    TokenCoverage,
-    compute_token_coverage,
-    restrict_to_chosen_certificates,
+from acme_manager.server.web.access.token_coverage import restrict_to_chosen_certificates
+from acme_manager.server.web.access.token_forms import (
+    enforce_team_token_rules,
+    find_form_certificate,
+    get_token_form_choices,
+    parse_token_form,
+    preview_coverage,
+    render_new_secret_page,
 )
 from acme_manager.server.web.access.token_list import YEAR_DAYS, get_max_renewal_days
-from acme_manager.server.web.hosts.client_certificates import is_client_only_certificate
-from acme_manager.server.web.hosts.guides import SetupGuide, build_installation_guides
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.server.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.server.web.rendering.page import redirect_to, render_page
@@ -71,6 +65,7 @@ from acme_manager.server.web.rendering.page import redirect_to, render_page
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
 _DEFAULT_VALIDITY_DAYS = 90
+_EDITABLE_FIELDS = ALL_TOKEN_FIELDS - {"machine"}
 _ADMIN_ONLY_FIELDS = frozenset({"token_name", "rate_limit_window", "rate_limit_max_requests"})
 
 
@@ -78,24 +73,24 @@ _ADMIN_ONLY_FIELDS = frozenset({"token_name", "rate_limit_window", "rate_limit_m
 async def show_create_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form for a new token, filled in with what was typed before a session ended."""
     viewer.require_token_manager(viewer.owner)
-    certificate = find_visible_certificate(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    certificate = find_form_certificate(viewer, form)
     if error or "scope" in form.fields:
         return await _render_token_form(
             viewer,
-            _parse_token_form(viewer, form),
+            parse_token_form(viewer, form),
             error,
             typed_max_requests=form["rate_limit_max_requests"],
             certificate=certificate,
             chosen=_parse_chosen_certificates(form),
         )
     if certificate is None:
-        params = TokenParams(username=_parse_token_form(viewer, form).username, scope=(Scope.READ,))
+        params = TokenParams(username=parse_token_form(viewer, form).username, scope=(Scope.READ,))
         return await _render_token_form(
             viewer, current_services().access.tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
         )
-    purpose = f"hosts with {format_certificate_title(certificate)}"[:100]
+    purpose = f"scripts with {format_certificate_title(certificate)}"[:100]
     params = TokenParams(username=certificate.owner, scope=(Scope.READ,), purpose=purpose)
-    params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS, LIMITED_MACHINE_DAYS)
+    params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS)
     return await _render_token_form(viewer, params, certificate=certificate, chosen=[certificate.key.partition("/")[2]])
 
 
@@ -103,15 +98,15 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
 async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_token_manager(viewer.owner)
-    params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
+    params = enforce_team_token_rules(viewer, parse_token_form(viewer, form))
     params, certificate_refs = restrict_to_chosen_certificates(params, _parse_chosen_certificates(form))
     token, bearer = await current_services().access.tokens.create_token(params, certificate_refs, origin=viewer.origin)
     audit_token_change(token)
-    return await _render_new_secret_page(
+    return await render_new_secret_page(
         viewer,
         token,
         bearer,
-        find_visible_certificate(viewer, CertificateId.from_key(form.sent.get("certificate", ""))),
+        find_form_certificate(viewer, form),
     )
 
 
@@ -120,35 +115,11 @@ async def show_token_coverage(viewer: Viewer, form: Form) -> Response:
     """Show which certificates the token in an unfinished form would cover."""
     viewer.require_token_manager(viewer.owner)
     token = _get_managed_token(viewer, form) if form["id"] else None
-    coverage = await _preview_coverage(_parse_token_form(viewer, form), token, _parse_chosen_certificates(form))
-    return await render_page("tokens/check.html", viewer, coverage=coverage)
-
-
-async def _preview_coverage(params: TokenParams, token: Token | None, chosen: Sequence[str]) -> TokenCoverage | None:
-    """Return the coverage of a new or edited token; None if the form has no owner, or invalid patterns."""
-    owner = token.username if token and params.keep_secret else params.username
-    if not owner:
-        return None
-    try:
-        params = normalize_token_params(params)
-        validate_pattern_complexity(params.domains, "domains")
-        validate_pattern_complexity(params.issuers, "issuers")
-        if params.domains or not chosen:
-            edited = Token(
-                id="",
-                token_hash="",
-                username=owner,
-                scope=(Scope.READ,),
-                domains=params.domains,
-                issuers=params.issuers,
-            )
-            installs = None if token and token.has_copied_patterns else chosen or params.installs
-            edited = apply_installs(current_services().impact.deps, edited, token, installs)
-            return await compute_token_coverage(edited.granted_access)
-    except InvalidRequest:
-        return None
-    keys = tuple(f"{owner}/{choice}" for choice in chosen[:MAX_CHOSEN_CERTIFICATES])
-    return await compute_token_coverage(CertificateAccessFilter(owner, params.domains, params.issuers, keys=keys))
+    params = parse_token_form(viewer, form)
+    if form.is_checked("for_agent"):
+        params = attrs.evolve(params, machine=MachineKind.AGENT)
+    coverage = await preview_coverage(params, token, _parse_chosen_certificates(form))
+    return await render_page("tokens/check.html", viewer, coverage=coverage, is_for_agent=form.is_checked("for_agent"))
 
 
 @form_page(routes, "token-replace", restorable=True)
@@ -159,13 +130,14 @@ async def show_replace_token_form(viewer: Viewer, form: Form, error: BaseExcepti
         expected_version = "" if error else form["known"]
         return await _render_token_form(
             viewer,
-            _parse_token_form(viewer, form),
+            parse_token_form(viewer, form),
             error,
             typed_max_requests=form["rate_limit_max_requests"],
             expected_version=expected_version,
         )
     params = attrs.evolve(
         token_to_params(token),
+        duration="" if token.machine or token.expires == NEVER_EXPIRES else token.duration,  # may predate an extension
         renewable_for=_format_remaining_renewal_days(token),
         keep_secret=current_services().clock.now() < parse_token_expiry(token.expires),
     )
@@ -174,7 +146,7 @@ async def show_replace_token_form(viewer: Viewer, form: Form, error: BaseExcepti
 
 def _format_remaining_renewal_days(token: Token) -> str:
     """Return for how many more days a token can be renewed; empty if a new secret would last as long anyway."""
-    if token.renewal is None or not token.renewal.until:
+    if token.machine or token.expires == NEVER_EXPIRES or token.renewal is None or not token.renewal.until:
         return ""
     days = (compute_latest_token_expiry(token) - current_services().clock.now()).days
     return f"{days}d" if timedelta(days=days) > parse_token_lifetime(token) else ""
@@ -185,10 +157,12 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     """Change a token's permissions, and give it a new secret unless `keep_secret` is selected."""
     old_token = _get_managed_token(viewer, form)
     # A browser sends no `scope` if no checkbox is selected.
-    submitted_fields = {*form.fields, "scope"} & ALL_TOKEN_FIELDS
+    submitted_fields = {*form.fields, "scope"} & _EDITABLE_FIELDS
     if not viewer.admin:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
-    params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
+    params = enforce_team_token_rules(viewer, parse_token_form(viewer, form))
+    if old_token.machine and not params.duration:  # the end date stays
+        submitted_fields -= {"duration"}
     if params.installs == old_token.installs:
         submitted_fields -= {"installs"}
     installs = get_sent_installs(params, submitted_fields, old_token)
@@ -198,7 +172,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     )
     audit_token_change(token, old_token)
     return (
-        await _render_new_secret_page(viewer, token, bearer) if bearer else redirect_to("tokens", flash="token-changed")
+        await render_new_secret_page(viewer, token, bearer) if bearer else redirect_to("tokens", flash="token-changed")
     )
 
 
@@ -247,16 +221,9 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
     """Give a token a new secret with the same rights and expiry date, and show the secret once."""
     old_token = _get_managed_token(viewer, form)
     purpose = old_token.purpose
-    if not viewer.admin:
-        if old_token.expires == NEVER_EXPIRES:
-            raise InvalidRequest(
-                "this token never expires, so only an administrator can rotate its secret: choose Edit instead, "
-                "and set 'Valid for'"
-            )
-        current_services().access.tokens.check_lifetime(old_token)
-        # Before format 20, only the purpose names the host.
-        if not (old_token.host and old_token.scope == (Scope.READ,)):
-            purpose = append_creator_to_purpose(purpose, viewer.name)
+    # Before format 20, only the purpose names the host.
+    if not viewer.admin and not (old_token.host and old_token.scope == (Scope.READ,)):
+        purpose = append_creator_to_purpose(purpose, viewer.name)
     token, bearer = await current_services().access.tokens.rotate_secret(
         old_token.id,
         expected_version=form["known"],
@@ -265,7 +232,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
         end_acme_accounts=form.is_checked("end_acme_accounts"),
     )
     audit_ended_acme_accounts(token, old_token)
-    return await _render_new_secret_page(viewer, token, bearer)
+    return await render_new_secret_page(viewer, token, bearer)
 
 
 @form_page(routes, "token-limit")
@@ -287,11 +254,37 @@ async def submit_limit_token_reading(viewer: Viewer, form: Form) -> Response:
 async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
     """Let the holder of a token renew it for a year from now on, or for as long as its team allows."""
     old_token = _get_managed_token(viewer, form)
-    audit_token_change(
-        await current_services().access.tokens.set_renewal_period(old_token.id, f"{get_max_renewal_days(old_token)}d"),
-        old_token,
+    days = get_max_renewal_days(old_token)
+    remaining = parse_token_expiry(old_token.expires) - current_services().clock.now()
+    if old_token.machine and remaining > timedelta(days=days):
+        raise InvalidRequest(f"the token is already valid for more than {days} days: reload the Tokens page")
+    audit_token_change(await current_services().access.tokens.set_renewal_period(old_token.id, f"{days}d"), old_token)
+    return redirect_to("tokens", flash="token-extended" if old_token.machine else "token-renewable")
+
+
+@form_page(routes, "token-extend", admin=True)
+async def show_extend_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for a token's new lifetime. The token may have expired."""
+    token = _get_managed_token(viewer, form)
+    return await render_page(
+        "tokens/extend.html",
+        viewer,
+        token=token,
+        duration=form["duration"],
+        has_expired=has_token_expired(token, current_services().clock.now()),
+        failure=error,
     )
-    return redirect_to("tokens", flash="token-renewable")
+
+
+@show_extend_token_form.on_submit("token.extend")
+async def submit_extend_token(viewer: Viewer, form: Form) -> Response:
+    """Give a token a later end date, or none, and keep its secret."""
+    token = _get_managed_token(viewer, form)
+    if not form["duration"]:
+        raise InvalidRequest("enter a duration such as 1y, or 'never'", "duration")
+    duration = "" if form["duration"].lower() == "never" else form["duration"]
+    await extend_token_with_audit(token.id, duration)
+    return redirect_to("token", id=token.id, flash="token-extended")
 
 
 @form_page(routes, "token-revoke")
@@ -334,53 +327,13 @@ def _get_managed_token(viewer: Viewer, form: Form) -> Token:
     return token
 
 
-def _enforce_team_token_rules(viewer: Viewer, params: TokenParams) -> TokenParams:
-    """Apply the rules for non-administrators to the parameters of a token. Raises InvalidRequest.
-
-    A team's token must expire, can't have a name or its own rate limit, and names its creator in its purpose.
-    """
-    if viewer.admin:
-        return params
-    if not params.duration:
-        raise InvalidRequest("a team's token must expire: enter a duration such as 90d in 'Valid for'", "duration")
-    if params.token_name:
-        raise InvalidRequest("only administrators can name a token: use 'Description' instead", "token_name")
-    if params.rate_limit_window or params.rate_limit_max_requests:
-        raise InvalidRequest("only administrators can set the rate limit of a token", "rate_limit_max_requests")
-    return attrs.evolve(params, purpose=append_creator_to_purpose(params.purpose, viewer.name))
-
-
 def _get_revocation_confirmation(token: Token) -> str:
     """Return the text that the user types to revoke a token."""
     return token.token_name or ("revoke" if token.username == DEFAULT_OWNER else token.username)
 
 
-def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
-    return TokenParams(
-        id=form["id"],
-        username=parse_form_owner(viewer, form, "username") if viewer.admin else viewer.owner,
-        token_name=form["token_name"],
-        purpose=form["purpose"],
-        scope=form.get_values("scope"),
-        duration=form["duration"],
-        renewable_for=form["renewable_for"],
-        rate_limit_window=form["rate_limit_window"],
-        rate_limit_max_requests=form.get_int("rate_limit_max_requests"),
-        domains=form.get_words("domains"),
-        issuers=_parse_issuers(form),
-        installs=tuple(split_comma_list(form["installs"])),
-        keep_secret=viewer.admin and form.is_checked("keep_secret"),  # a team's secrets must expire
-    )
-
-
 def _parse_chosen_certificates(form: Form) -> list[str]:
     return [choice.strip() for choice in form["certificates"].split(",") if choice.strip()]
-
-
-def _parse_issuers(form: Form) -> tuple[str, ...]:
-    """Return the issuers of the selected checkboxes and the patterns of the text field, which has the same name."""
-    words = " ".join(form.get_values("issuers")).replace(",", " ").split()
-    return tuple(dict.fromkeys(words))
 
 
 async def _render_token_form(
@@ -406,41 +359,13 @@ async def _render_token_form(
             for scope, description in SCOPE_DESCRIPTIONS.items()
             if token is None or token.is_view_only == (scope == Scope.VIEW)
         ],
-        coverage=await _preview_coverage(params, token, chosen),
+        coverage=await preview_coverage(params, token, chosen),
+        is_for_agent=False,
         chosen=chosen,
         unconfirmed=get_unconfirmed_impact(error),
         certificate=certificate,
         token_version=expected_version or (compute_token_version(token) if token else ""),
-        supports_names=tokens.cluster_supports_format(formats.TOKEN_NAMES),
-        supports_descriptions=tokens.cluster_supports_format(formats.PURPOSES),
-        supports_renewal=tokens.cluster_supports_format(formats.RENEWED_TOKENS),
-        supports_installs=tokens.cluster_supports_format(formats.TOKEN_INSTALLS),
         max_requests=typed_max_requests or params.rate_limit_max_requests or "",
-        issuers=sorted({*current_services().settings.issuers, IMPORTED_ISSUER}),
-        restricted_issuers=sorted(
-            name for name, issuer in current_services().settings.issuers.items() if issuer.restricted
-        ),
-        owners=get_owner_choices(viewer),
         failure=error,
-    )
-
-
-async def _render_new_secret_page(
-    viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None
-) -> Response:
-    endpoint = current_server_endpoint()
-    setup_guides: Sequence[SetupGuide] = ()
-    if certificate is not None and not token.is_view_only and token.granted_access.covers(certificate):
-        setup_guides = build_installation_guides(
-            certificate, endpoint, bearer, client_only=await is_client_only_certificate(certificate)
-        )
-    return await render_page(
-        "tokens/new_secret.html",
-        viewer,
-        token=token,
-        bearer=bearer,
-        coverage=await compute_token_coverage(token.granted_access),
-        certificate=certificate,
-        guides=setup_guides,
-        endpoint=endpoint,
+        **get_token_form_choices(viewer),
     )

@@ -50,6 +50,8 @@ async def _set_current_viewer(viewer: Viewer) -> None:
     if not viewer.public:
         request.actor = viewer.actor
         request.purpose = viewer.purpose
+    if viewer.token is not None:
+        current_services().activity.fetches.record_token_use_outside_api(viewer.token.id)
 
 
 async def require_admin_or_auditor() -> Viewer:

@@ -30,7 +30,9 @@ from acme_manager.domain.hosts.service_snippets import (
 )
 from acme_manager.server.http_server.endpoint import ServerEndpoint
 
-_TOKEN_FILE = "/etc/acme-manager/token"  # noqa: S105 a path
+_AGENT_TOKEN_FILE = "/etc/acme-manager/token"  # noqa: S105 a path
+# The secret in the agent's file stops working once the agent has rotated it.
+_SCRIPT_TOKEN_FILE = "/etc/acme-manager/script-token"  # noqa: S105 a path
 _AGENT_REQUIRED_NOTE = Markup(
     'First <a href="manual/deployment/agent.html#configure-the-agent-manually">install the agent</a>, which also '
     "deploys every renewal. If the host already runs the agent, only add the entry under <code>certificate:</code> "
@@ -60,6 +62,7 @@ class SetupGuide(msgspec.Struct, frozen=True, kw_only=True):
     steps: Sequence[SetupStep]
     note: str = ""
     is_client_usage: bool = False
+    uses_agent: bool = False
 
 
 def build_installation_guides(
@@ -76,12 +79,13 @@ def build_installation_guides(
     """
     if certificate.acme_account or is_server_certificate(certificate):
         return ()
-    save_token = SetupStep(
-        f"mkdir -p /etc/acme-manager\ninstall -m 600 /dev/stdin {_TOKEN_FILE} <<'END'\n{token}\nEND", "Run as root"
-    )
+    save_token = _build_save_token_step(token, _AGENT_TOKEN_FILE)
     curl_guide = SetupGuide(
         name="With curl, for anything else",
-        steps=(save_token, SetupStep(_build_curl_download_commands(certificate, endpoint))),
+        steps=(
+            _build_save_token_step(token, _SCRIPT_TOKEN_FILE),
+            SetupStep(_build_curl_download_commands(certificate, endpoint)),
+        ),
         note="Requires jq. After each renewal, repeat step 2 in the same directory, and reload the service.",
     )
     if client_only:
@@ -104,6 +108,11 @@ def build_installation_guides(
         ),
         curl_guide,
     )
+
+
+def _build_save_token_step(token: str, path: str) -> SetupStep:
+    commands = f"mkdir -p /etc/acme-manager\ninstall -m 600 /dev/stdin {path} <<'END'\n{token}\nEND"
+    return SetupStep(commands, "Run as root")
 
 
 def _build_agent_guide_for_server(
@@ -135,6 +144,7 @@ def _build_agent_guide_for_server(
             SetupStep(server.lines.format(*paths), f"Add to {server.where}"),
         ),
         note=Markup(" ").join((_AGENT_REQUIRED_NOTE, server.note)),
+        uses_agent=True,
     )
 
 
@@ -158,6 +168,7 @@ def _build_agent_guide_for_client_certificate(
             SetupStep("\n".join(_START_AGENT_COMMANDS), "Run as root"),
         ),
         note=_AGENT_REQUIRED_NOTE,
+        uses_agent=True,
     )
 
 
@@ -237,7 +248,7 @@ def _build_curl_download_commands(certificate: Certificate, endpoint: ServerEndp
     )
     jq_filter = ".cert" if certificate.bundle else ".cert, .ca_issuer"
     steps = [
-        f"printf 'Authorization: Bearer %s' \"$(cat {_TOKEN_FILE})\" |\n"
+        f"printf 'Authorization: Bearer %s' \"$(cat {_SCRIPT_TOKEN_FILE})\" |\n"
         f"  curl {endpoint.curl_options} -H @- -o {response_file} {shlex.quote(url)}",
         f"jq -r '{jq_filter}' {response_file} > {chain_file}",
         *([] if certificate.csr else [f"jq -r .private_key {response_file} > {key_file}"]),

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 from glob import escape
-from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Annotated
 
@@ -22,9 +21,9 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import InvalidRequest, NotFound
+from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.certificates.titles import format_certificate_title, reveal_hidden_whitespace
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
@@ -32,9 +31,13 @@ from acme_manager.domain.hosts.service_snippets import (
     get_entry_file_stem,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.text.search import SearchTerms, matches_search_terms, parse_search_terms
+from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
+from acme_manager.server.actions.access.tokens import (
+    can_open_token_page,
+    revoke_tokens_with_audit,
+    token_matches_search,
+)
 from acme_manager.server.actions.hosts.enrollment import (
     cancel_install_command,
     create_enrollment,
@@ -61,11 +64,12 @@ from acme_manager.server.web.hosts.rows import build_host_row, can_submit_host_f
 from acme_manager.server.web.rendering.features import get_features_in_use
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page, read_authenticated_form
 from acme_manager.server.web.rendering.page import redirect_to, render_page, render_page_or_json, wants_json
-from acme_manager.server.web.rendering.paging import PAGE_SIZE, paginate, parse_page_request
+from acme_manager.server.web.rendering.paging import paginate, parse_page_request
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
 _MACHINE_FIELD = "machine"
+_MAX_TOKENS_WITHOUT_HOST = 10  # the Tokens page has the complete list
 
 
 class HostsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +109,8 @@ async def show_hosts_page() -> Response:
     totals = await hosts.count_hosts(viewer.read_access)
     upgrade = build_upgrade_advice(totals.outdated_agents)
     removable_counts = totals.removable_by_owner.items()
+    tokens_without_host = await _find_tokens_without_host(viewer, query)
+    agent_tokens = [token for token in tokens_without_host if token.is_for_agent]
     return await render_page(
         "hosts/list.html",
         viewer,
@@ -114,7 +120,9 @@ async def show_hosts_page() -> Response:
         totals=totals,
         owner_options=[(owner, reveal_hidden_whitespace(owner)) for owner in sorted(totals.by_owner)],
         removable_count=sum(count for owner, count in removable_counts if can_submit_host_forms(viewer, owner)),
-        unreported_machines=_find_unreported_machines(viewer, parse_search_terms(query.q)),
+        unlisted_agents=[EnrolledMachine(token) for token in agent_tokens[:_MAX_TOKENS_WITHOUT_HOST]],
+        unlisted_agent_count=len(agent_tokens),
+        other_lasting_count=len(tokens_without_host) - len(agent_tokens),
         endpoint=current_server_endpoint(),
         upgrade=upgrade,
     )
@@ -154,17 +162,17 @@ def _parse_host_query() -> HostQuery:
     )
 
 
-def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequence[EnrolledMachine]:
-    """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
-    if not viewer.is_admin_or_auditor:
-        return ()
-    tokens = current_services().hosts.enrollment.find_tokens_without_reports(current_services().hosts.reports)
-    matching = (
+async def _find_tokens_without_host(viewer: Viewer, query: HostQuery) -> list[Token]:
+    """Return the tokens without a listed host that the viewer may see, the newest secret first."""
+    words = parse_search_terms(query.q)
+    tokens = [
         token
-        for token in tokens
-        if matches_search_terms(search_words, normalize_for_search(f"{token.host} {token.username}"))
-    )
-    return [EnrolledMachine(token) for token in islice(matching, PAGE_SIZE)]
+        async for token in CooperativeIterator(await current_services().hosts.tokens_without_host.list_all())
+        if can_open_token_page(viewer, token)
+        and query.owner in {"", token.username}
+        and token_matches_search(token, words, sees_people=True)
+    ]
+    return sorted(tokens, key=attrgetter("updated_at"), reverse=True)
 
 
 @form_handler(routes, "hosts-dismiss", "host.dismiss")
@@ -189,6 +197,7 @@ class EnrolledMachine:
 
     def __init__(self, token: Token) -> None:
         self.token = token
+        self.last_used_at = current_services().activity.fetches.last_token_activity(token.id)
         actor = f"token {token.id}"
         self.certificates = current_services().certificates.actions.list(token.granted_access) if token.host else ()
         token_fetches = [

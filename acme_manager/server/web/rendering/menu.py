@@ -270,6 +270,9 @@ def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:
         )
     if viewer.can_manage_tokens():
         actions.append(MenuEntry("token-create", "New token", "create api access"))
+        actions.append(MenuEntry("agent-token-create", "New agent token", "create machine kubernetes trust"))
+        if current_services().settings.config.acme_server.url:
+            actions.append(MenuEntry("acme-client-create", "New ACME client", "create add eab certbot cert-manager"))
     if viewer.admin:
         actions.append(MenuEntry("operation-new", "Replace, renew or revoke many certificates", "new operation bulk"))
         actions.append(MenuEntry("operation-new?kind=move", "Move to another issuer", "switch migrate outage"))

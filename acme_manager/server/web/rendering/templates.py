@@ -48,7 +48,10 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "endpoint-removed": "The endpoint is no longer monitored.",
     "finding-assigned": "The owner has been saved.",
     "finding-deleted": "The certificate has been deleted from the list.",
-    "dismissed-host": "Removed from the list. A host is listed again as soon as its agent sends another report.",
+    "dismissed-host": (
+        "Removed from the list. A host keeps its access until its token is revoked, and is listed again as soon as its "
+        "agent sends another report."
+    ),
     "redelivering": "The agent will redeploy the certificates within a minute, and then report the result.",
     "host-removed": (
         "The host's token has been revoked. Its certificates stay valid: if their keys may have leaked, use Replace key"
@@ -76,6 +79,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "deleted": "The certificate has been deleted. It was not revoked, and stays valid until it expires.",
     "deleting": "The revocation has started. The certificate is deleted as soon as the CA confirms.",
     "token-renewable": "The token's holder can now renew it for up to a year, or up to the team's limit.",
+    "token-extended": "The token has been extended. Its secret has not changed.",
     "token-changed": "The token has been updated. Its secret has not changed.",
     "token-limited": "The token can now read only the certificates that match its restrictions.",
     "serial-revoked": "The certificate has been revoked, and the CRL lists it.",

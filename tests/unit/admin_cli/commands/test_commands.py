@@ -283,6 +283,7 @@ async def test_read_commands_print_text_and_json():
         "cluster preview-cleanup": "keep=",
         "dns show": "Default challenges",
         "host list": HOST,
+        "host list --tokens-without-host": "LAST USED",
         "host list --unreported": "No enrolled host",
         "issuer list": "https://ca.test/dir",
         "issuer show test": "other",

@@ -53,7 +53,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /certificate-cancel-order": ["POST /certificate/cancel-order"],
     "POST /certificate-dismiss": ["POST /certificate/dismiss"],
     # Hosts
-    "GET /hosts": ["GET /hosts", "GET /hosts/unreported", "GET /hosts/upgrade"],
+    "GET /hosts": ["GET /hosts", "GET /hosts/unreported", "GET /hosts/tokens-without-host", "GET /hosts/upgrade"],
     "GET /host": ["GET /hosts/{owner}/{name}"],
     "POST /hosts-dismiss": ["DELETE /hosts/{owner}/{name}", "POST /hosts/dismiss-offline"],
     "POST /hosts-redeliver": ["POST /hosts/{owner}/{name}/redeploy"],
@@ -120,6 +120,9 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /tokens": ["GET /token"],
     "GET /token": ["GET /token/{token_id}", "GET /token/{token_id}/usage"],
     "POST /token-create": ["POST /token"],
+    "POST /agent-token-create": ["POST /token"],
+    "POST /acme-client-create": ["POST /token", "POST /token/{token_id}/acme-key"],
+    "POST /token-extend": ["POST /token/{token_id}/extend"],
     "POST /token-replace": ["PUT /token"],
     "GET /token-rotate": ["GET /token/{token_id}/acme-accounts/active"],
     "POST /token-rotate": ["POST /token/{token_id}/rotate"],

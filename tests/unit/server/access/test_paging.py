@@ -61,7 +61,9 @@ ROW_KINDS = {
         ["hosts", f"certificate?owner=shop&issuer=test&domain={DOMAIN}&tab=deployments"],
     ),
     "certificates of a host": RowKind(rows.add_installed_certificate, None, [], [f"host?owner=shop&host={HOST}"]),
-    "unreported hosts": RowKind(rows.add_unreported_host, rows.remove_token, ["hosts/unreported"]),
+    "unreported hosts": RowKind(
+        rows.add_unreported_host, rows.remove_token, ["hosts/unreported", "hosts/tokens-without-host"]
+    ),
     "enrollments": RowKind(rows.add_enrollment, None, ["enrollments"], ["install-commands"]),
     "users": RowKind(rows.add_offboarded_user, None, ["users/offboarded"], ["offboarding"]),
     "receivers": RowKind(rows.add_receiver, None, ["receivers"]),

@@ -110,6 +110,9 @@ GETS: Mapping[str, Get] = {
     "ui_token_list.show_token_page": Get(who=Role.ADMIN, query={"id": "{token}"}),
     "ui_tokens.show_create_token_form": Get(who=Role.ADMIN),
     "ui_tokens.show_replace_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
+    "ui_machine_tokens.show_agent_token_form": Get(who=Role.ADMIN),
+    "ui_machine_tokens.show_acme_client_form": Get(who=Role.ADMIN),
+    "ui_tokens.show_extend_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
     "ui_tokens.show_rotate_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
     "ui_tokens.show_limit_token_reading_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
     "ui_tokens.show_revoke_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
@@ -180,6 +183,11 @@ POSTS: Mapping[str, Post] = {
     "ui_tokens.submit_replace_token": Post(
         who=Role.ADMIN, fields={"id": "{token}", "username": "{owner}", "scope": "read"}
     ),
+    "ui_machine_tokens.submit_create_agent_token": Post(who=Role.ADMIN, fields={"username": "{owner}"}),
+    "ui_machine_tokens.submit_create_acme_client": Post(
+        who=Role.ADMIN, fields={"username": "{owner}", "domains": "{domain}"}
+    ),
+    "ui_tokens.submit_extend_token": Post(who=Role.ADMIN, fields={"id": "{token}", "duration": "never"}),
     "ui_tokens.submit_rotate_token": Post(who=Role.ADMIN, fields={"id": "{token}"}),
     "ui_tokens.submit_limit_token_reading": Post(who=Role.ADMIN, fields={"id": "{token}"}),
     "ui_tokens.submit_allow_token_renewal": Post(who=Role.ADMIN, fields={"id": "{token}"}),

@@ -56,7 +56,7 @@ class ReviewedToken:
     hosts: Sequence[str]
     endpoint_count: int  # the monitored endpoints that these hosts check
     is_in_use: bool
-    last_used_at: datetime | None  # by any client, within the last month
+    last_used_at: datetime | None  # by any client
     is_usage_unknown: bool  # records of use are lost or unreadable
 
     def keeps_secret_without(self, person: Person | None) -> bool:
@@ -281,7 +281,7 @@ class AccessReviewer:
                     hosts=[key.partition("/")[2] for key in host_keys],
                     endpoint_count=sum(map(len, endpoints)),
                     is_in_use=usage.in_use,
-                    last_used_at=self.fetches.last_token_use(token.id),
+                    last_used_at=self.fetches.last_token_activity(token.id),
                     is_usage_unknown=usage.usage_unknown,
                 )
             )

@@ -52,7 +52,6 @@ from acme_manager.server.services.access.tokens.service import Tokens, build_tok
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.hosts.reports.record import HostReport
-from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 
@@ -239,18 +238,6 @@ class HostEnrollment:
         named_tokens = self.state.token_index.list_tokens_of_host(report.report.host)
         candidates = map(self.state.tokens.get, report.senders) if report.senders else named_tokens
         return [token for token in candidates if token and is_report_from_host_token(report, token)]
-
-    def find_tokens_without_reports(self, reports: HostReportRegistry) -> list[Token]:
-        """Return the host tokens that have sent no report, sorted by ID."""
-        self.state.require_loaded()
-        unreported_ids = self.state.token_index.host_token_ids - reports.sender_ids
-        unreported = list[Token]()
-        for token in filter(None, map(self.state.tokens.get, sorted(unreported_ids))):
-            host = token.host
-            # Earlier releases did not record the senders of reports.
-            if host and all(report.senders for report in reports.reports_of_host(token.username, host)):
-                unreported.append(token)
-        return unreported
 
 
 def _digest_names(certificate: Certificate) -> str:

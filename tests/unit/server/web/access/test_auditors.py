@@ -22,7 +22,7 @@ pytestmark = pytest.mark.exhaustive
 KEY = {"X-API-Key": "looks"}
 FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
-    *("token-rotate", "token-limit", "host-lock-out"),
+    *("token-rotate", "token-limit", "token-extend", "agent-token-create", "acme-client-create", "host-lock-out"),
     *("private-ca", "private-ca-revoke", "root-add", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
     *("receiver-edit", "receiver-delete"),

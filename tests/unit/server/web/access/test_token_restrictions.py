@@ -31,7 +31,7 @@ async def enroll(desk, host):
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
         await site.api.services.access.tokens.create_token(
-            token_params(username="shop"), origin=CredentialOrigin.for_member("bob", "shop")
+            token_params(username="shop", duration="30d"), origin=CredentialOrigin.for_member("bob", "shop")
         )
         token = await enroll(site, "laptop")
         assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
@@ -118,7 +118,7 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
         page = await site.browser.get(f"tokens?q={host.id}")
         assert "Allow renewal for 30 days" in page.text
         await site.browser.submit(page.form("token-renewal"))
-        assert tokens.get_token(host.id).renewal.until == host.expires
+        assert tokens.get_token(host.id).expires == host.expires
 
 
 async def test_a_member_neither_sets_nor_removes_a_token_name():

@@ -91,7 +91,7 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
         admin = await administrator(api)
         page = await admin.get(PAGE)
         assert "http://localhost/api/v1/certificate/test/example.com" in copied(page)
-        link = next(link for link in page.id("install").all("a") if link.text == "Create a token for alice")
+        link = next(link for link in page.id("install").all("a") if link.text == "Create an API token")
         form = (await admin.get(link["href"])).form("token-create")
         assert (form.values["username"], form.values["scope"], form.values["certificates"]) == (
             "alice",
@@ -102,6 +102,8 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
         created = await admin.submit(refused.form("token-create"), duration="1y")
         bearer = created.id("secret").one("pre", aria_label="Token").text
         assert f"<<'END'\n{bearer}\nEND" in copied(created)
+        assert api.services.access.tokens.authenticate(bearer).renewal is None
+        assert "/etc/acme-manager/token" not in copied(created), "a script must not share the agent's token file"
         assert "TOKEN" not in created.id("install").text.replace("TOKEN_", "")
         assert "http://localhost/api/v1/certificate/metadata" in created.id("example-request").text
         response = await api.client.get(

@@ -68,7 +68,9 @@ async def test_enrolled_host_without_report_is_listed_and_removed_individually()
         await api.harness.certificates.request(ALICE, certificate_params())
         stranger = await enroll_machine(api, "example.com", "web-1", reports=False)
         admin = await administrator(api)
-        assert "web-1 Owner alice, last download from" in (await admin.get("hosts")).id("unreported-machines").text
+        listed = (await admin.get("hosts")).id("unreported-machines").text
+        assert "web-1 Owner alice" in listed
+        assert "Last download from" in listed
         host = await enroll_machine(api, "example.com", "web-1")
         page = await admin.get("hosts")
         link = page.id("unreported-machines").all("a")[-1]

@@ -1,0 +1,82 @@
+"""Lasting access that no listed host uses is shown with its last use, and can be revoked from there."""
+
+from datetime import timedelta
+
+from acme_manager.domain.cluster import formats
+from acme_manager.server.services.activity.fetches import USAGE
+from tests.unit.server.acme_server.harness import open_acme_test_server
+from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.services.harness import NOW, MovableClock, token_params
+from tests.unit.server.web.access.helpers import status_of
+from tests.unit.server.web.access.sso import member
+from tests.unit.server.web.browser import administrator, owner
+
+
+async def list_tokens(api, route="tokens-without-host"):
+    return await (await api.client.get(f"/api/v1/hosts/{route}", headers=ADMIN)).get_json()
+
+
+async def test_removed_host_is_shown_with_its_last_use_after_a_year_and_a_restart():
+    async with open_api() as api:
+        token, bearer = await api.harness.tokens.create_token(token_params(machine="agent", duration=""))
+        report = {"host": "web-1", "version": "1", "certificates": []}
+        await api.client.post("/api/v1/certificate/report", json=report, headers={"Authorization": f"Bearer {bearer}"})
+        assert await list_tokens(api) == []
+        admin = await administrator(api)
+        page = await admin.follow(await admin.submit((await admin.get("hosts")).form("hosts-dismiss")))
+        assert "keeps its access" in page.said
+        await api.services.activity.fetches.store_pending()
+
+    clock = MovableClock()
+    clock.at += timedelta(days=400)
+    async with open_api(storage=api.harness.storage, clock=clock) as api:
+        await api.harness.base.collections.open(USAGE).delete_expired()
+        assert api.services.activity.fetches.last_token_use(token.id) is None, "previews count only recent uses"
+        (listed,) = await list_tokens(api)
+        assert listed["last_used_at"].startswith(str(NOW.date()))
+        admin = await administrator(api)
+        page = await admin.get("hosts")
+        assert f"Last used: {NOW.date()} · Expires: Never" in page.id("unreported-machines").text
+        await admin.submit(await admin.open_confirmation(page, "token-revoke"), typed=token.username)
+        assert await status_of(api, bearer) == 401
+        assert await list_tokens(api) == []
+
+
+async def test_lasting_tokens_of_scripts_are_shown_only_to_those_who_manage_them():
+    async with member() as site:
+        tokens = site.api.services.access.tokens
+        lasting, _ = await tokens.create_token(token_params(username="shop", duration=""))
+        await tokens.create_token(token_params(username="shop", duration="90d"))
+        await tokens.create_token(token_params(username="other", duration="", machine="agent"))
+        assert len(await list_tokens(site.api)) == 2
+        assert await list_tokens(site.api, "unreported") == []
+        page = await site.browser.get("hosts")
+        assert not page.id("unreported").text
+        rows = (await site.browser.get(page.id("lasting-tokens").one("a")["href"])).root.one("tbody").all("tr")
+        assert [row["data-token"] for row in rows] == [lasting.id]
+        holder = await owner(site.api, username="shop")
+        assert not (await holder.get("hosts")).id("lasting-tokens").text
+        await site.api.services.activity.fetches.flush()
+        assert site.api.services.activity.fetches.last_token_activity("t-shop-"), "the web UI counts as a use"
+
+
+async def test_acme_requests_count_as_use_but_not_as_an_api_client(monkeypatch):
+    async with open_acme_test_server(serve=False, clock=MovableClock()) as server:
+        fetches = server.harness.services.activity.fetches
+        clock = server.harness.base.clock
+        client = await server.registered(duration="100d")
+        (token,) = server.harness.tokens.list_tokens()
+
+        async def request_on(day):
+            await fetches.flush()
+            clock.at = NOW + timedelta(days=day)
+            await client.post(client.account)
+            await fetches.flush()
+            assert fetches.last_token_use(token.id) is None
+            return (fetches.last_token_activity(token.id) - NOW).days
+
+        with monkeypatch.context() as mixed:
+            mixed.setattr(server.harness.cluster, "get_data_format", lambda: formats.MACHINE_TOKENS - 1)
+            assert await request_on(30) == 0, "an earlier release would take the record for an API client"
+        assert await request_on(60) == 60
+        assert await request_on(120) == 60, "a refused request is no use"
