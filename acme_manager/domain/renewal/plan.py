@@ -137,6 +137,7 @@ _DAY = timedelta(days=1)
 _WEEKEND = frozenset({5, 6})
 _SHORT_LIVED_THRESHOLD = timedelta(days=10)
 _EARLIEST_RENEWAL_SHARE = 0.29  # of the lifetime; allows 60 days before the expiry of 90 days less a second
+_RESERVE_SHARE = 0.25  # of the lifetime, for retries and outages; more than a week from a lifetime of 30 days
 _MAX_RENEWAL_DAYS = 36500
 
 
@@ -202,15 +203,14 @@ def pick_renewal_time(
 
     A window that begins in the first part of the lifetime does not fit: CAs shorten lifetimes, while settings stay.
     Then a share of the lifetime is used: the last third, or the last half if the lifetime is under ten days
-    (https://letsencrypt.org/docs/integration-guide/ recommends renewal after two thirds).
+    (https://letsencrypt.org/docs/integration-guide/ recommends renewal after two thirds), without the last quarter.
     """
     lifetime = not_after - not_before
     start = not_after - window.earliest * _DAY
     end = not_after - window.latest * _DAY
     if start < not_before + lifetime * _EARLIEST_RENEWAL_SHARE:
         start = not_before + lifetime * (0.5 if is_short_lived(lifetime) else 2 / 3)
-        # Leave a quarter of the remaining time for retries: the window must end before the certificate expires.
-        end = start + (not_after - start) * 0.75
+        end = not_after - lifetime * _RESERVE_SHARE
         at = start + (end - start) * compute_jitter_fraction(jitter_key)
         return JitteredRenewalTime(at=at, drawn=at, start=start, end=end, fits=False)
     drawn = start + (end - start) * compute_jitter_fraction(jitter_key)
@@ -289,7 +289,7 @@ class ValidityPeriod(msgspec.Struct, frozen=True):
     @property
     def ari_deadline(self) -> datetime:
         """How far a CA can delay a renewal: to a quarter of the lifetime before expiry."""
-        return self.end - self.length / 4
+        return self.end - self.length * _RESERVE_SHARE
 
     def compute_order_timeout(self, now: datetime) -> timedelta:
         """Return how long an order for the next certificate may take, so that a second order fits in before expiry.
@@ -455,6 +455,8 @@ def _plan_configured_renewal(certificate: Certificate, policy: RenewalPolicy, va
     except ValueError:
         # The Go original stores dates that it can't read again, and never renews those certificates.
         note = "; the stored renewal_date can't be read"
+    if not picked.fits and due > picked.end:  # earlier releases stored dates in the last quarter of the lifetime
+        due = picked.at
     if abs(due - picked.at) > validity.length / 20 and not picked.start <= due <= picked.end:
         code = "stored"
         reason = "the renewal_date stored with the certificate"
@@ -515,6 +517,8 @@ def _apply_ari_window(
     if suggested <= latest:
         # A renewal is overdue only after its window, and acme2certifier's windows last until the certificate expires.
         end = min(ari.end, max(latest, validity.calendar_deadline))
+        if certificate.acme_account:  # the client gets this window, and may pick its last moment
+            end = min(end, latest)
         return RenewalPlan(due=suggested, code="ari", reason=reason, start=ari.start, end=end)
     return replace(
         planned,

@@ -25,7 +25,7 @@ from acme_manager.server.services.private_ca.recovery import (
 from acme_manager.server.services.private_ca.revoker import PrivateCaRevoker
 from acme_manager.server.services.private_ca.signing_ca import evaluate_signing_ca, validate_successors
 
-_ALERT_AT_LIFETIME_FRACTION_LEFT = 0.4  # a CRL should have been rebuilt at one half
+_ALERT_AT_LIFETIME_FRACTION_LEFT = 0.4  # a CRL should have been rebuilt before one half
 _TRUST_STORE_TIMEOUT_SECONDS = 20.0
 _LOST_ALERT_SECONDS = 3600.0  # agents send their CRL again at each run
 

@@ -37,7 +37,8 @@ from acme_manager.server.services.private_ca.records import PrivateCaRecords
 
 _MAX_FULLER_CRLS = 16
 _MAX_CACHE_AGE = timedelta(minutes=1)  # until a CRL is noticed that the engine has built without a request from a node
-_REBUILD_AT_LIFETIME_FRACTION_LEFT = 1 / 2  # by default, engines let their CRLs expire
+# By default, engines let their CRLs expire. More than half, so that hosts always have a full week of a 14-day CRL left.
+_REBUILD_AT_LIFETIME_FRACTION_LEFT = 0.55
 _REMERGE_AT_LIFETIME_FRACTION_LEFT = 1 / 3
 
 
