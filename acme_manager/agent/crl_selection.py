@@ -2,7 +2,7 @@
 
 A CRL is held back if it is not yet valid by this host's clock, or if it lacks revocations that the installed CRL has.
 The second case happens after the server was restored from a backup. The agent then sends the server its installed CRL,
-which the CA has signed, and the server revokes those certificates again.
+which the CA has signed, and the server revokes those certificates again. An expired CRL never replaces a valid CRL.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 
+from acme_manager.agent.expired_offers import describe_expired_offer, is_expired
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.common.ports.clock import Clock
@@ -62,7 +63,7 @@ class CrlSelector:
         """Select the CRLs to install from the server's bundle (PEM). Raises the server client's errors.
 
         The CRL of a CA that is no longer in the bundle is removed, which makes services refuse that CA's clients. The
-        CRL of a trusted root is kept instead, and so are all CRLs while the server lacks a root.
+        CRL of a trusted root is kept instead, and so are all CRLs while the server lacks a root or sends expired CRLs.
         """
         try:
             offered = await _parse_offered_crls(bundle)
@@ -131,7 +132,11 @@ class CrlSelector:
             if installed is not None and _is_equivalent_crl(installed, crl):
                 chosen.append(installed)
                 continue
-            problem = self._explain_if_not_yet_valid(crl) or self._explain_if_revocations_missing(crl)
+            problem = (
+                self._explain_if_expired(crl)
+                or self._explain_if_not_yet_valid(crl)
+                or self._explain_if_revocations_missing(crl)
+            )
             if not problem:
                 chosen.append(crl)
                 continue
@@ -139,10 +144,11 @@ class CrlSelector:
             if installed is not None:
                 chosen.append(installed)
         offered_signers = {crl.signer for crl in offered}
+        is_offer_outdated = any(map(self._explain_if_expired, offered))
         for signer, installed in self.installed.items():
             if signer in offered_signers:
                 continue
-            if self.has_lost_root:
+            if self.has_lost_root or is_offer_outdated:
                 chosen.append(installed)
             elif self._is_signed_by_a_root(installed):
                 chosen.append(installed)
@@ -158,6 +164,17 @@ class CrlSelector:
         candidates = (root for root in self.roots if root.subject == crl.parsed.issuer)
         keys = (cast("CertificateIssuerPublicKeyTypes", root.public_key()) for root in candidates)
         return any(crl.parsed.is_signature_valid(key) for key in keys)
+
+    def _explain_if_expired(self, offered: BundledCrl) -> str:
+        now = self.clock.now()
+        if offered.next_update is None or offered.next_update > now:
+            return ""
+        installed = self.installed.get(offered.signer)
+        # The CRL of an unknown CA may take the place of any installed CRL.
+        replaced = self.installed.values() if installed is None else [installed]
+        if all(is_expired(crl.next_update, now) for crl in replaced):
+            return ""
+        return describe_expired_offer(f"the server's CRL of '{offered.signer.name}'", offered.next_update)
 
     def _explain_if_not_yet_valid(self, offered: BundledCrl) -> str:
         if offered.this_update <= self.clock.now():

@@ -37,18 +37,20 @@ def select_roots(
     """Select the roots of an issuer. `ever_retired` has the fingerprints of all roots that are or were retired.
 
     A root that the server neither offers nor has retired counts as lost if the server knows a root that is at least as
-    old. Otherwise, an administrator has removed the root from the PKI engine, or has replaced the whole CA.
+    old, or offers only expired roots. Otherwise, an administrator has removed the root from the PKI engine, or has
+    replaced the whole CA.
     """
     revived = [root for root in offered if _compute_fingerprint(root) in ever_retired]
     known_start_times = [root.not_valid_before_utc for root in offered]
     known_start_times += [root.not_before for root in retired_on_server if root.not_before]
+    is_offer_expired = bool(offered) and all(root.not_valid_after_utc <= now for root in offered)
     lost = [
         root
         for root in installed
         if root not in offered
         and _compute_fingerprint(root) not in ever_retired
         and root.not_valid_after_utc > now
-        and any(start <= root.not_valid_before_utc for start in known_start_times)
+        and (is_offer_expired or any(start <= root.not_valid_before_utc for start in known_start_times))
     ]
     problems = [
         "the server offers a root that was retired, probably after a restore, so this host doesn't trust the root. "

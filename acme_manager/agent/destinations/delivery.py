@@ -37,6 +37,7 @@ from acme_manager.agent.destinations.targets import (
     record_delivery,
 )
 from acme_manager.agent.diff import has_server_version_regressed
+from acme_manager.agent.expired_offers import describe_expired_offer, is_expired
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.server.client import build_request_from_config
 from acme_manager.agent.state.model import (
@@ -123,6 +124,7 @@ class DestinationDeliveryPass:
         try:
             self._require_own_target(destination, configured)
             self._require_device_compatibility(configured, parts, program)
+            self._require_unexpired(parts, probe_result)
             if "preview" in await program.list_supported_actions():
                 output = await program.run_action(
                     "preview", **_build_payload(self.context, destination, configured, parts)
@@ -218,6 +220,7 @@ class DestinationDeliveryPass:
             try:
                 self._require_own_target(destination, configured)
                 self._require_device_compatibility(configured, parts, program)
+                self._require_unexpired(parts, probe_result)
                 await program.deliver_certificate(_build_payload(self.context, destination, configured, parts))
                 await self._record_target(destination, configured, parts)
                 delivery = delivery.delivered(self.context.unix_now)
@@ -326,6 +329,15 @@ class DestinationDeliveryPass:
             return False
         is_served = probe_result is not None and probe_result.ok
         return not is_rename_pending(state, destination, configured, is_served=is_served)
+
+    def _require_unexpired(self, parts: PemBundle, probe_result: TlsProbeResult | None) -> None:
+        """Raise DestinationProgramFailed if the certificate has expired, and the destination's may still be valid."""
+        now = self.context.clock.now()
+        expires_at = parse_leaf_certificate(parts.certificate).not_after
+        serves_expired = probe_result is not None and is_expired(probe_result.not_after, now)
+        if expires_at <= now and not serves_expired:
+            problem = describe_expired_offer("the certificate", expires_at)
+            raise DestinationProgramFailed(problem, DeliveryFailureCause.CREDENTIALS)
 
     def _require_own_target(self, destination: Destination, configured: ConfiguredCertificate) -> None:
         """Raise DestinationProgramFailed if a delivery would take or abandon the target of another entry."""

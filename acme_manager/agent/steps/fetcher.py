@@ -13,6 +13,7 @@ from acme_manager.agent.diff import (
     digest_configured_settings,
     is_older_than_installed,
 )
+from acme_manager.agent.expired_offers import would_renewal_be_expired
 from acme_manager.agent.files.formats import (
     key_matches_certificate,
     key_matches_csr,
@@ -152,8 +153,11 @@ class CertificateFetcher:
     async def _replace_older_server_version(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Have the server reissue its older version for this host's key. The installed version stays until then.
 
-        Raises PlannedStepFailed if this host's configuration is not enough to repeat what the server has lost.
+        Raises PlannedStepFailed if this host's configuration is not enough to repeat what the server has lost, or
+        if a wrong clock makes an order useless.
         """
+        if would_renewal_be_expired(stored, server_now=self.context.server_time, now=self.context.clock.now()):
+            await self.installer.fail_if_expired_replaces_valid(step, stored)
         entry = self.context.state_file.entries.get(step.identity)
         needs_person = stored.certificate.imported or find_lost_issuer_move(stored.certificate, entry)
         if needs_person or self.context.config.only_installs(step.identity) or step.configured is None:

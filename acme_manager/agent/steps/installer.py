@@ -17,6 +17,7 @@ from acme_manager.agent.diff import (
     digest_configured_settings,
     find_differing_fields,
 )
+from acme_manager.agent.expired_offers import describe_expired_offer
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
@@ -27,7 +28,7 @@ from acme_manager.agent.steps.model import PlannedStepFailed, require_configured
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.keys import hash_pem_text
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
@@ -95,8 +96,21 @@ class CertificateInstaller:
             await self.change_files_and_queue_hooks(step, remove)
         await self.context.state_file.set_entry(step.identity, None)
 
+    async def fail_if_expired_replaces_valid(self, step: PlannedStep, stored: StoredCertificate) -> None:
+        """Raise PlannedStepFailed if the server's version has expired, and the installed version has not."""
+        if not self.installs_files(step.identity) or (step.configured and step.configured.device_key):
+            return
+        now = self.context.clock.now()
+        with suppress(ValueError):  # no certificate is installed, or the installation will report the damage
+            expires_at = parse_leaf_certificate(stored.cert).not_after
+            if expires_at <= now:
+                installed = await self.read_installed_files(step)
+                if now < parse_leaf_certificate(installed.certificate).not_after:
+                    raise PlannedStepFailed(describe_expired_offer("the server's certificate", expires_at))
+
     async def store_received_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
         """Store a certificate from the server in the backup, on this host, or both, as configured."""
+        await self.fail_if_expired_replaces_valid(step, stored)
         metadata = stored.certificate
         self.received_certificates[step.identity] = metadata
         differs = metadata.fingerprint != hash_pem_text(stored.cert)

@@ -133,6 +133,38 @@ async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> N
     assert read_installed_pair(host)[0] == old.cert
 
 
+@pytest.mark.parametrize("trigger", ["fetch", "labels", "names", "unknown certificate", "lost key"])
+async def test_server_in_the_past_causes_no_expired_files_and_no_repeated_orders(host: Host, trigger: str) -> None:
+    host.configure(WWW)
+    await host.run()
+    snapshot = dict(host.server.stored)
+    snapshot_time = host.clock.at
+    lag = timedelta(days=100)
+    host.server.ahead = lag
+    host.clock.at += lag
+    valid = host.server.renew_by_itself(NAME).cert
+    await host.run()
+
+    host.server.stored = {} if trigger == "unknown certificate" else snapshot
+    host.server.ahead = timedelta()
+    host.server.server_time = snapshot_time
+    changes = {"labels": {"labels": "team=web"}, "names": {"san": "api.example.com,new.example.com"}}
+    host.configure(WWW | changes.get(trigger, {}))
+    if trigger == "lost key":
+        host.lose(f"{NAME}.key")
+    host.server.calls.clear()
+    for _ in range(3):
+        assert "by this host's clock" in (await host.run()).problems[0]
+        assert host.text(f"{NAME}.crt") == valid
+    assert len(host.server.calls) <= 1
+
+    host.server.ahead = lag
+    host.server.server_time = host.clock.at
+    host.server.renew_by_itself(NAME)
+    assert (await host.run()).exit_code == OK
+    assert read_installed_pair(host)[0] == host.server.stored[NAME].cert
+
+
 async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(host: Host) -> None:
     host.configure(WWW)
     host.server.issued += 10**9

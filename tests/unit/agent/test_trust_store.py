@@ -154,6 +154,20 @@ async def test_crl_is_installed_only_once_it_is_valid_by_the_hosts_clock(host, c
     assert host.text(CRL) == second
 
 
+@pytest.mark.parametrize("is_known_signer", [True, False])
+async def test_expired_crl_replaces_no_valid_crl(host, ca, is_known_signer):
+    valid = host.server.trust_bundle[1] + CrlCa().crl(host.clock.at)
+    host.server.trust_bundle = ca.root, valid
+    await host.run()
+    signer = ca if is_known_signer else CrlCa()
+    host.server.trust_bundle = ca.root, signer.crl(host.clock.at - 60 * DAY, [1, 2])
+    assert "by this host's clock" in (await host.run()).problems[0]
+    assert host.text(CRL) == valid
+    current = publish(host, ca, [1, 2])
+    assert (await host.run()).exit_code == OK
+    assert host.text(CRL) == current
+
+
 async def test_dropped_revocations_are_reported_and_the_repaired_crl_is_installed(host, ca, monkeypatch):
     await host.run()
     installed = host.text(CRL)

@@ -373,6 +373,25 @@ async def test_device_keeps_a_newer_certificate_until_the_restored_server_reissu
         assert len(host.server.calls) == calls
 
 
+async def test_device_keeps_its_valid_certificate_while_the_server_has_an_expired_version(host: Host) -> None:
+    async with device(host.folder, "bmc") as bmc:
+        host.configure(
+            {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
+        )
+        await host.run()
+        valid = (bmc.folder / "served.pem").read_text()
+        host.server.ahead = timedelta(days=-100)
+        host.server.renew_by_itself(NAME)
+        for _ in range(2):
+            assert "by this host's clock" in (await host.run()).problems[0]
+            assert (bmc.folder / "served.pem").read_text() == valid
+        assert host.server.calls == ["create"]
+        host.server.ahead = timedelta()
+        renewed = host.server.renew_by_itself(NAME)
+        assert (await host.run()).exit_code == OK
+        assert renewed.cert in (bmc.folder / "served.pem").read_text()
+
+
 async def test_unconfigured_certificate_stays_while_a_destination_serves_it(host: Host) -> None:
     async with device(host.folder, "fw") as fw:
         stays, maker = {**FW, "domain": "stays.example.com"}, (fw.folder / "served.pem").read_text()
@@ -408,6 +427,7 @@ async def test_corrected_password_is_tried_immediately_even_after_a_restart(host
         password = fw.folder / "password"
         password.write_text("the old one")
         configure(host, fw)
+        host.server.ahead = SystemClock().now() - host.clock.at
         host.clock.at = SystemClock().now()
         for _ in range(2):
             assert "no access" in (await host.run()).problems[0]
