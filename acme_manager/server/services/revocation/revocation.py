@@ -264,7 +264,7 @@ class RevocationService:
             try:
                 await self.revoker.revoke(current.stored, reason)
             except RevocationNotStored:
-                await self._revoke_or_queue(id, others, reason)
+                await self._revoke_or_queue(id, others, reason)  # noqa: ASYNC120 a cancellation keeps the versions too
                 raise
             if current.has_copy:
                 await self.unrevoked.remove_copy(id, current.info.serial)
