@@ -24,8 +24,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `page`: the UI page with details; `action` is the action that this page offers.
     - `until`: when the alert ends automatically.
     - `by`: when TLS clients will be affected.
-    - `worse`: when clients were last newly affected, or a reminder was last due. Causes another notification.
-    - `parts`: names for the separate problems of a host. A new part causes another notification.
+    - `worse`: when clients were last newly affected. Causes another notification.
+    - `parts`: names for the separate problems that need a person. A new part causes another notification.
     - `outages`: names for the ways in which clients fail now. A new outage causes another notification.
     - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
     - `cause`: alerts with the same non-empty cause need a single fix.

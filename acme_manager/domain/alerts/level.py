@@ -15,7 +15,7 @@ OUTAGE_RANK = 2
 
 
 class Level(msgspec.Struct, frozen=True, array_like=True):
-    """How bad a problem or an alert is. `escalated_at` is the latest expiry or reminder in Unix seconds, or 0."""
+    """How bad a problem or an alert is. `escalated_at` is the latest expiry in Unix seconds, or 0."""
 
     rank: int
     escalated_at: int

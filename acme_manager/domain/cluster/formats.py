@@ -110,6 +110,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 32 | tokens can belong to a `machine`; older leaders would drop the field, and stop rotating an agent's secret |
 | 32 | teams can have `allow_lasting_tokens`; older leaders would ignore and drop the field |
 | 32 | host reports have `sender_times`, `former_senders` and `was_refused`; older leaders would drop these fields |
+| 32 | the notification history has `reminders_since` and `reminder_for`; older leaders would drop both |
 """
 
 from __future__ import annotations
@@ -191,6 +192,7 @@ RECEIVER_PAUSE = 31
 MACHINE_TOKENS = 32
 CURRENT_SENDERS = 32
 REFUSED_HOSTS = 32
+OUTAGE_REMINDERS = 32
 NEWEST = 32
 
 RECORD_OWNER = ".acme-manager"

@@ -54,15 +54,21 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     within: str = ""  # the ID of the merged notification that included the alert, if any
     worse: float = 0.0  # the time of the last escalation that the receiver was notified of
     parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
-    additions: int = 0  # how often new parts or a worse level have caused another notification
+    additions: int = 0  # how often new parts, a worse level or a reminder have caused another notification
     rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
     cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
     outages: tuple[str, ...] = ()  # digests of the `Alert.outages` that the receiver was notified of, the latest first
+    reminder_for: float = 0.0  # if the latest notification is a reminder: the time of the predicted outage
 
     @property
     def level(self) -> Level:
         """The worst level that the receiver was notified of; for an unsent alert, the present level."""
         return Level(self.rank or WARNING_RANK, int(self.worse))
+
+    @property
+    def incident_id(self) -> str:
+        """The ID of the incident that the alert's notification opens, if the receiver tracks incidents."""
+        return self.within or self.id
 
 
 class FailedSendAttempts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -86,6 +92,7 @@ class NotificationState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     attempts: Mapping[str, FailedSendAttempts] = {}
     apart: Mapping[str, NotificationState] = {}
     address: str = ""  # empty if unknown
+    reminders_since: float = 0.0  # reminders that were due earlier, such as before an upgrade, are not sent
 
     def for_address(self, address: str) -> NotificationState:
         """Return the state for an address. If the address has changed, no alert counts as notified."""
@@ -109,6 +116,11 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     def subject_keys(self) -> Sequence[str]:
         """The keys under which a NotificationState tracks this notification."""
         return self.about or (DIGEST_KEY,)
+
+    @property
+    def incident_id(self) -> str:
+        """The ID of the incident that this notification opens, updates or closes."""
+        return self.id.partition("-")[0]
 
     @property
     def kind(self) -> str:
@@ -206,14 +218,19 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             rank=max(level.rank, tracked.level.rank),
             cause=cause,
             outages=tuple(dict.fromkeys((*outages, *tracked.outages)))[:_MAX_TRACKED_PARTS],
+            reminder_for=0.0,
         )
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
 
 
 def _add_part_digests(known_digests: str, alert: Alert) -> str:
     """Add the digests of an alert's parts. A resolved part stays known, so a part that flaps notifies only once."""
-    distinct_digests = list(dict.fromkeys([*known_digests.split(), *map(_compute_part_digest, alert.parts)]))
-    return " ".join(distinct_digests[:_MAX_TRACKED_PARTS])
+    digests = dict.fromkeys(known_digests.split())
+    for part in alert.parts:
+        if len(digests) >= _MAX_TRACKED_PARTS:
+            break
+        digests[_compute_part_digest(part)] = None
+    return " ".join(digests)
 
 
 def _list_outage_digests(alert: Alert) -> tuple[str, ...]:
@@ -279,8 +296,14 @@ def list_due_notifications(
         return alert.urgent or unix_now - tracked.since >= delay_seconds
 
     unsent_by_cause: dict[str, list[tuple[Alert, TrackedAlert]]] = {}
+    updates_by_incident: dict[str, list[Notification]] = {}
     for key, tracked in state.problems.items():
-        if key in alerts and not tracked.delivered and not is_retry_delayed(state, key, unix_now):
+        if key not in alerts or tracked.delivered or is_retry_delayed(state, key, unix_now):
+            continue
+        if incidents and tracked.additions:
+            update = _build_alert_notification(alerts[key], tracked, unix_now, base_url)
+            updates_by_incident.setdefault(tracked.incident_id, []).append(update)
+        else:
             unsent_by_cause.setdefault(alerts[key].cause or key, []).append((alerts[key], tracked))
     due_groups = [  # an alert that is due takes the younger alerts with the same cause along
         [_build_alert_notification(alert, tracked, unix_now, base_url) for alert, tracked in unsent]
@@ -291,7 +314,7 @@ def list_due_notifications(
     unresolved_ids = set[str]()
     for key, tracked in state.problems.items():
         if tracked.tried and not tracked.over:
-            notification_id = tracked.within if incidents and tracked.within else tracked.id
+            notification_id = tracked.incident_id if incidents else tracked.id
             sent_by_id.setdefault(notification_id, []).append((key, tracked))
             if (
                 not tracked.gone
@@ -308,6 +331,7 @@ def list_due_notifications(
     ]
     return [
         *_merge_notifications_if_many([_merge_same_cause_notifications(group) for group in due_groups]),
+        *(_build_incident_update(incident_id, updates) for incident_id, updates in updates_by_incident.items()),
         *(resolutions if incidents else _merge_resolutions(resolutions, state)),
     ]
 
@@ -349,7 +373,11 @@ def _build_alert_notification(alert: Alert, tracked: TrackedAlert, unix_now: flo
     if alert.by and alert.by.timestamp() <= unix_now:
         headline = "An outage is in progress."  # without a time, because `by` is the present if the start is unknown
     elif alert.by and not tracked.worse:
-        impact = f"Unless this is fixed, clients will get TLS errors from {format_timestamp(alert.by.timestamp())}."
+        impact = _describe_predicted_outage(alert.by.timestamp())
+    title = alert.title
+    if tracked.reminder_for > unix_now:
+        title = f"Reminder: {title}"
+        impact = _describe_predicted_outage(tracked.reminder_for)
     notification_id = f"{tracked.id}-{tracked.worse:.0f}" if tracked.worse else tracked.id
     if tracked.additions:
         notification_id += f"-{tracked.additions}"
@@ -362,11 +390,32 @@ def _build_alert_notification(alert: Alert, tracked: TrackedAlert, unix_now: flo
     )
     return Notification(
         id=notification_id,
-        title=alert.title,
+        title=title,
         text="\n\n".join(filter(None, paragraphs)),
         severity=alert.severity,
         about=(alert.key,),
     )
+
+
+def _describe_predicted_outage(outage_time: float) -> str:
+    return f"Unless this is fixed, clients will get TLS errors from {format_timestamp(outage_time)}."
+
+
+def _build_incident_update(incident_id: str, notifications: Sequence[Notification]) -> Notification:
+    """Return one notification for an open incident. Another ID would open an incident that no resolution closes."""
+    update, *others = notifications
+    if others:
+        title = f"{update.title}, and {len(others)} more"
+        lines = (_strip_footer(update), "", "Further alerts:", *_format_title_list(others))
+        update = _build_merged_notification(notifications, title, *lines)
+    if update.incident_id == incident_id:
+        return update
+    update_id = f"{incident_id}-{update.id}"
+    return replace(update, id=update_id, text=f"{_strip_footer(update)}\n\n{_format_notification_footer(update_id)}")
+
+
+def _strip_footer(notification: Notification) -> str:
+    return notification.text.rpartition("\n\n")[0]
 
 
 def _build_resolved_notification(
@@ -396,9 +445,8 @@ def _merge_same_cause_notifications(notifications: Sequence[Notification]) -> No
     if not others:
         return first
     title = f"{first.title}, and {len(others)} more with the same cause"
-    text, _, _old_footer = first.text.rpartition("\n\n")
     return _build_merged_notification(
-        notifications, title, text, "", "Alerts with the same cause:", *_format_title_list(others)
+        notifications, title, _strip_footer(first), "", "Alerts with the same cause:", *_format_title_list(others)
     )
 
 
@@ -476,7 +524,7 @@ def mark_notification_delivered(
     )
     if notification.over or len(notification.about) == 1:
         return updated
-    merged_alerts = {key: replace(updated.problems[key], within=notification.id) for key in notification.about}
+    merged_alerts = {key: replace(updated.problems[key], within=notification.incident_id) for key in notification.about}
     return replace(updated, problems={**updated.problems, **merged_alerts})
 
 
@@ -676,11 +724,18 @@ def filter_state_by_alert(state: NotificationState, alert_key: str) -> Notificat
     )
 
 
+def downgrade_state_to_format_31(state: NotificationState) -> NotificationState:
+    """Return the state without the fields that storage format 31 lacks."""
+    problems = {key: replace(tracked, reminder_for=0.0) for key, tracked in state.problems.items()}
+    apart = {target: downgrade_state_to_format_31(target_state) for target, target_state in state.apart.items()}
+    return replace(state, problems=problems, apart=apart, reminders_since=0.0)
+
+
 def downgrade_state_to_format_28(state: NotificationState) -> NotificationState:
     """Return the state without the fields that storage format 28 lacks."""
     problems = {key: replace(tracked, rank=None, cause="", outages=()) for key, tracked in state.problems.items()}
     apart = {target: downgrade_state_to_format_28(target_state) for target, target_state in state.apart.items()}
-    return replace(state, problems=problems, apart=apart)
+    return downgrade_state_to_format_31(replace(state, problems=problems, apart=apart))
 
 
 def downgrade_state_to_format_11(state: NotificationState) -> NotificationState:

@@ -125,7 +125,7 @@ async def send_via_apprise(
         "only": only_target,
         "but": [*skipped_targets],
         "restricted": restricted,
-        "incident": message.id.partition("-")[0],
+        "incident": message.incident_id,
         "incident_key": _INCIDENT_ID_ATTRIBUTES.get(url.partition("://")[0].lower(), ""),
     }
     child_environ = strip_rejected_proxy_password(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from datetime import datetime, timedelta
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.alert import Alert
@@ -32,7 +31,6 @@ from acme_manager.server.services.alerts.grouping import (
 from acme_manager.server.services.alerts.node_state import NodeState
 
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
-_REPEATED_REMINDER_DAYS = (30, 14, 7, 3, 1)  # before an imported certificate expires
 # The user who caused these conditions already knows about them.
 _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
 
@@ -63,7 +61,7 @@ def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) ->
         subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=case.about),
         severity=case.condition.severity,
         outage_at=forecast.find_first_outage_time((), [ref.name]),
-        escalated_at=_find_escalation_time(case, forecast.at),
+        escalated_at=case.expired,
         group="\0".join(("certificates", *case.cause)),
         fix=fix,
         facts=case,
@@ -80,21 +78,6 @@ def _needs_person(condition: CertificateCondition) -> bool:
     if not condition.cause or condition.severity is Severity.BAD or condition.cure == FailureRecovery.PERSON:
         return True
     return condition.failures >= _TRANSIENT_FAILURE_THRESHOLD and condition.runbook_key not in ISSUER_ALERT_CAUSES
-
-
-def _find_escalation_time(case: CertificateCase, unix_now: float) -> datetime | None:
-    """Return when a certificate has expired, or when its last reminder was due."""
-    if case.condition.code is ConditionCode.MANUAL_RENEWAL:
-        return _find_latest_reminder(case.condition.outage_at, unix_now)
-    return case.expired
-
-
-def _find_latest_reminder(expires_at: datetime | None, unix_now: float) -> datetime | None:
-    """Return when the reminder about a manual renewal was last due to be repeated; None before the first time."""
-    if expires_at is None:
-        return None
-    times = (expires_at - timedelta(days=days) for days in _REPEATED_REMINDER_DAYS)
-    return max((time for time in times if time.timestamp() <= unix_now), default=None)
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:

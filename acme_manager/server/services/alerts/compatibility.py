@@ -106,8 +106,11 @@ def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
     return alert_key if alert_key.startswith(facts.host.alert_key) else facts.host.alert_key
 
 
-def list_host_notification_parts(facts: HostFacts) -> Sequence[str]:
-    """Return the names by which the notification history recognizes a host's new problem."""
+def list_notification_parts(problem: Problem) -> Sequence[str]:
+    """Return the names by which the notification history recognizes a new problem of an alert."""
+    facts = problem.facts
+    if not isinstance(facts, HostFacts):
+        return [problem.key]
     if facts.kind is HostProblemKind.OUTDATED:
         return [facts.certificate_key]
     if facts.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import defaultdict
 from collections.abc import Collection, Container, Sequence
+from datetime import datetime
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.silence import Silence, find_covering_silence
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, can_see
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
-from acme_manager.server.services.alerts.compatibility import list_host_notification_parts
+from acme_manager.server.services.alerts.compatibility import list_notification_parts
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.problem_list import ProblemList
 from acme_manager.server.services.hosts.status.problems import HostFacts
@@ -29,12 +30,14 @@ class NotifiedAlerts(msgspec.Struct, frozen=True):
 
     The alerts with `independent_keys` are sent even after a similar alert: each revocation or leak is a new incident.
     The alerts with `recovering_keys` are neither sent nor resolved.
+    `next_outages` has each alert's earliest predicted outage that has not begun.
     """
 
     alerts: dict[str, Alert]
     silenced_keys: set[str]
     independent_keys: set[str]
     recovering_keys: set[str]
+    next_outages: dict[str, datetime | None]
 
 
 async def select_notified_alerts(
@@ -62,7 +65,7 @@ async def select_notified_alerts(
         subjects = problems.iter_silence_subjects([replace(problem, caused_by="")]) if silences else ()
         return find_covering_silence(subjects, silences) is not None
 
-    notified = NotifiedAlerts({}, set(), set(), set())
+    notified = NotifiedAlerts({}, set(), set(), set(), {})
     reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
     alerts_by_key = defaultdict[str, list[ActiveAlert]](list)
     async for alert in CooperativeIterator(await problems.build_alerts(reader, stands_alone)):
@@ -79,7 +82,14 @@ async def select_notified_alerts(
             notified.silenced_keys.add(key)
         if any(_needs_urgent_replacement(alert.roots[0]) for alert in alerts):
             notified.independent_keys.add(key)
+        notified.next_outages[key] = _find_next_outage(alerts, problems.at)
     return notified
+
+
+def _find_next_outage(alerts: Sequence[ActiveAlert], now: datetime) -> datetime | None:
+    """Return the earliest future outage whose cause is not fixed. An outage in progress hides no later outage."""
+    times = (problem.outage_at for alert in alerts for problem in alert.problems if not problem.awaits_retry)
+    return min((time for time in times if time is not None and time > now), default=None)
 
 
 def _identify_cause(alert: ActiveAlert, problems: ProblemList, *, incidents: bool) -> str:
@@ -118,10 +128,9 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
 
 
 def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
-    """Name the problems that share a host's key, because each of them needs its own fix."""
+    """Name the problems that share a notification key, because each of them needs a person."""
     roots = (problem for alert in alerts for problem in alert.roots if problem.needs_person)
-    hosts = (problem.facts for problem in roots if isinstance(problem.facts, HostFacts))
-    return tuple(part for facts in hosts for part in list_host_notification_parts(facts))
+    return tuple(part for problem in roots for part in list_notification_parts(problem))
 
 
 def _list_outages(key: str, alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:

@@ -25,6 +25,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import OwnerFilter
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.notifications.reminders import schedule_reminders
 from acme_manager.domain.notifications.schedule import (
     DIGEST_KEY,
     Notification,
@@ -33,6 +34,7 @@ from acme_manager.domain.notifications.schedule import (
     build_digest_notification,
     downgrade_state_to_format_11,
     downgrade_state_to_format_28,
+    downgrade_state_to_format_31,
     filter_state_by_alert,
     find_due_digest_month,
     initialize_digest_month,
@@ -202,6 +204,8 @@ class NotificationDispatcher:
             return state, ()
         # A silenced alert stays tracked, so it is not reported as resolved.
         selected = {key: alert for key, alert in selected.items() if key not in notified.silenced_keys}
+        if receiver is not _AUDIT_LOG_RECEIVER:
+            state = schedule_reminders(state, selected, notified.next_outages, unix_now)
         outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
             messages = list_due_notifications(
@@ -239,6 +243,8 @@ class NotificationDispatcher:
             to_store = {name: downgrade_state_to_format_11(state) for name, state in states.items()}
         elif cluster.get_data_format() < formats.ALERT_LEVELS:
             to_store = {name: downgrade_state_to_format_28(state) for name, state in states.items()}
+        elif cluster.get_data_format() < formats.OUTAGE_REMINDERS:
+            to_store = {name: downgrade_state_to_format_31(state) for name, state in states.items()}
         if to_store == self._stored_states:
             return
         term = self._loaded_in_term

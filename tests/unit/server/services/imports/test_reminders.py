@@ -37,6 +37,8 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
         assert await list_reminders(46) == []
         (first,) = await list_reminders(45)
         assert "Order 4711 in the portal" in first
+        (repeated,) = await list_reminders(30)
+        assert "Reminder: Manual renewal due" in repeated
         (urgent,) = await list_reminders(14)
         assert "Order 4711 in the portal" in urgent
         assert any("Ask Pat" in reminder for reminder in await list_reminders(10))
