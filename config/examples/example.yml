@@ -101,6 +101,9 @@ common:
       # teams: false                   # true notifies each team, at the {contact} in `to`
       digest: true                     # also send a monthly summary
 
+  # The leader calls this secret URL every minute while renewals and notifications work (docs/operations/heartbeat.md).
+  # heartbeat_url: ""
+
   # Requests to CAs: the number of retries, and the shortest and longest pause between attempts, in seconds.
   http_client_retry_max: 3
   # http_client_retry_wait_min: 1

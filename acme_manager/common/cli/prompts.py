@@ -25,8 +25,8 @@ from acme_manager.common.util.concurrency import flatten_exception_group
 from acme_manager.common.util.files import describe_error_without_errno, describe_read_error, open_for_atomic_replace
 
 T = TypeVar("T")
-_SECRET_NAME_PATTERN = re.compile(r"TOKEN|SECRET|PASS|KEY|HMAC|CREDENTIAL|OTP")
-_NON_SECRET_NAME_PATTERN = re.compile(r"TSIG_KEY$|(?<!SECRET)_(ID|URL|ENDPOINT|FILE|PATH|ALGORITHM)$")
+_SECRET_NAME_PATTERN = re.compile(r"TOKEN|SECRET|PASS|KEY|HMAC|CREDENTIAL|OTP|HEARTBEAT_URL")
+_NON_SECRET_NAME_PATTERN = re.compile(r"TSIG_KEY$|(?<!SECRET)(?<!HEARTBEAT)_(ID|URL|ENDPOINT|FILE|PATH|ALGORITHM)$")
 
 
 def is_secret_variable(variable: str) -> bool:

@@ -25,6 +25,7 @@ from acme_manager.domain.times import parse_prometheus_duration, parse_setting_d
 Reader = Callable[[Any], Any]
 """Parses a value. A key that needs more than its type names its reader in the annotation: `Annotated[str, reader]`."""
 
+NO_HEARTBEAT_URL = "none"  # a secret's file or variable can't be empty
 _BOOLEAN_WORDS = {
     **dict.fromkeys(("true", "t", "yes", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "off", "0"), False),
@@ -289,6 +290,15 @@ def read_http_url(value: Any) -> str:
     if scheme not in {"http", "https"}:
         raise ValueError("must be a URL that begins with https:// or http://")
     return str(value).rstrip("/")
+
+
+def read_heartbeat_url(value: Any) -> str:
+    """Read an http or https URL, and keep a trailing slash. Return an empty string for `none`."""
+    url = read_stripped_string(value)
+    if url == NO_HEARTBEAT_URL:
+        return ""
+    read_http_url(url)
+    return url
 
 
 def read_vault_url(value: Any) -> str:

@@ -30,6 +30,7 @@ SECRET_SETTINGS = (
     "common.plugins.[].env.*",
     "common.notifications.[].to",
     "common.notifications.[].signing_secret",
+    "common.heartbeat_url",
     "issuer.*.hmac",
     "storage.vault.role_id",
     "storage.vault.secret_id",

@@ -74,6 +74,11 @@ class Blockage(msgspec.Struct, frozen=True, kw_only=True):
     stops_crls: bool = False
 
     @property
+    def stops_all_renewals(self) -> bool:
+        """Whether no certificate can be renewed now, with any issuer and DNS setting."""
+        return self.is_forecast and not (self.issuer or self.dns_provider or self.dns_credentials or self.starts_at)
+
+    @property
     def works_until(self) -> float:
         """The start of the blockage, in Unix seconds."""
         return self.starts_at.timestamp() if self.starts_at else ALREADY_BROKEN

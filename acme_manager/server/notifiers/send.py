@@ -9,7 +9,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -34,6 +35,7 @@ from acme_manager.domain.times import format_rfc3339
 _APPRISE_PROGRAM = Path(__file__).with_name("apprise_program.py")
 _APPRISE_TIMEOUT_SECONDS = 90.0  # the subprocess starts no new target after a third of this
 _WEBHOOK_TIMEOUT_SECONDS = 30.0
+HTTP_ERRORS = (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError)
 _SCHEMES_WITH_HOSTNAME = frozenset(
     {"http", "https", "mailto", "mailtos", "json", "jsons", "xml", "xmls", "form", "forms"}
 )
@@ -229,24 +231,21 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
     data = {"id": message.id, "kind": message.kind, "title": message.title, "text": message.text}
     body = json.dumps({"type": f"acme-manager.{message.kind}", "timestamp": format_rfc3339(at), "data": data}).encode()
     headers = {
-        "User-Agent": f"acme-manager/{__version__}",
         "Content-Type": "application/json",
         "webhook-id": message.id,
         "webhook-timestamp": str(int(at.timestamp())),
         "webhook-signature": compute_webhook_signature(secret, message.id, int(at.timestamp()), body),
     }
-    transport = ProxyAwareHttpTransport(get_shared_tls_context(None), environ, max_connections=1, idle_timeout=0)
     try:
-        with trio.fail_after(_WEBHOOK_TIMEOUT_SECONDS):
-            async with httpx.AsyncClient(transport=transport, timeout=_WEBHOOK_TIMEOUT_SECONDS) as client:
-                request = client.build_request("POST", url, content=body, headers=headers)
-                response = await client.send(request, stream=True, follow_redirects=False)
-                await response.aclose()  # the body is not needed, and may be endless
-    except (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError) as error:
+        async with open_http_client(environ) as client:
+            request = client.build_request("POST", url, content=body, headers=headers)
+            response = await client.send(request, stream=True)
+            await response.aclose()  # the body is not needed, and may be endless
+    except HTTP_ERRORS as error:
         maybe_delivered = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
         # Drop the original error, which contains the URL.
         raise NotificationFailed(
-            mask_url_secrets(_describe_webhook_error(error), url), unsure=maybe_delivered
+            mask_url_secrets(describe_http_error(error, "the webhook"), url), unsure=maybe_delivered
         ) from None
     if not response.is_success:
         raise NotificationFailed(
@@ -255,16 +254,27 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
         )
 
 
-def _describe_webhook_error(error: Exception) -> str:
+@asynccontextmanager
+async def open_http_client(environ: Mapping[str, str]) -> AsyncIterator[httpx.AsyncClient]:
+    """Yield a client for one request, which follows no redirects. The block has a timeout. Raises HTTP_ERRORS."""
+    transport = ProxyAwareHttpTransport(get_shared_tls_context(None), environ, max_connections=1, idle_timeout=0)
+    headers = {"User-Agent": f"acme-manager/{__version__}"}
+    with trio.fail_after(_WEBHOOK_TIMEOUT_SECONDS):
+        async with httpx.AsyncClient(transport=transport, headers=headers, timeout=_WEBHOOK_TIMEOUT_SECONDS) as client:
+            yield client
+
+
+def describe_http_error(error: Exception, service: str) -> str:
+    """Return why a request to a service has failed. The caller masks the URL's secrets."""
     if isinstance(error, httpx.TimeoutException | trio.TooSlowError):
-        return f"the webhook did not respond within {_WEBHOOK_TIMEOUT_SECONDS:g} s"
+        return f"{service} did not respond within {_WEBHOOK_TIMEOUT_SECONDS:g} s"
     if isinstance(error, httpx.ProxyError):
-        return f"the webhook can't be reached: {error}"
+        return f"{service} can't be reached: {error}"
     if isinstance(error, httpx.RemoteProtocolError):
-        return "the webhook closed the connection without a valid HTTP response: check its URL and its log"
+        return f"{service} closed the connection without a valid HTTP response: check its URL and its log"
     os_error = next((cause for cause in iter_error_chain(error) if isinstance(cause, OSError)), None)
     return (
-        "the webhook can't be reached: "
+        f"{service} can't be reached: "
         f"{describe_error_with_system_trust_advice(os_error) if os_error else type(error).__name__}"
     )
 

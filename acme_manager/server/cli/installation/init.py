@@ -151,6 +151,7 @@ class ServerConfigWriter:
             "admin_key_downloads": True,
             "ring_keys": [_generate_base64_secret()],
             "rootpath_certificate": str(places.state_dir / "certificates"),
+            **questions.ask_heartbeat_settings(),
         }
         sections = (
             {"common": common},
@@ -246,6 +247,7 @@ class ServerConfigWriter:
             text = _add_tls_to_config(text, config)
         if names:
             text = set_yaml_value(text, ("tls", "names"), list(names))
+        text = self._apply_heartbeat_flag(text)
         api_key, key_hash = generate_api_key()
         key_purpose = flags.contact or config.contact or "administrator"
         text = add_api_key_to_config(text, key_hash, key_purpose) if config.admin_lockout_error else text
@@ -266,7 +268,7 @@ class ServerConfigWriter:
             print("If the order fails, the Overview page in the web UI shows why.")
         if self._planned_files:
             changed_by_section = {
-                "common": config.admin_lockout_error,
+                "common": config.admin_lockout_error or flags.heartbeat,
                 "tls": flags.tls or names,
                 "issuer": flags.has_issuer_flags or private_issuers,
             }
@@ -288,6 +290,11 @@ class ServerConfigWriter:
 
     def _reveal_admin_key_on_success(self, api_key: str) -> AbstractContextManager[None]:
         return reveal_api_key_on_success(api_key, "The administrator's API key", self.questions.flags.api_key_file)
+
+    def _apply_heartbeat_flag(self, config_text: str) -> str:
+        for key, value in self.questions.ask_heartbeat_settings().items():
+            config_text = set_yaml_value(config_text, ("common", key), value)
+        return config_text
 
     def _apply_issuer_flags(self, config_text: str) -> tuple[str, str, dict[str, str]]:
         """Apply the issuer flags, and return the issuer name, the new configuration text and the new variables."""

@@ -130,6 +130,12 @@ class InitFlags(NewKeyFlags):
         "Comma-separated DNS names of this server. The server orders its own TLS certificate for them.",
     )
     tls: bool = flag("tls", False, "Enable TLS in an existing installation. Plain HTTP requests keep working.")
+    heartbeat: bool = flag(
+        "heartbeat",
+        False,
+        "Set the URL of a heartbeat monitor, such as Healthchecks or Uptime Kuma. Enter the URL when asked, or put it "
+        "in the environment variable HEARTBEAT_URL.",
+    )
     variables: str = flag(
         "variables",
         "",
@@ -169,7 +175,9 @@ class InitFlags(NewKeyFlags):
     @property
     def requests_changes(self) -> bool:
         """Whether any flag changes or tests an existing installation."""
-        return self.has_issuer_flags or bool(self.names or self.tls or self.wants_private_ca or self.secret_files)
+        return any(
+            (self.has_issuer_flags, self.names, self.tls, self.wants_private_ca, self.secret_files, self.heartbeat)
+        )
 
     @property
     def wants_private_ca(self) -> bool:
@@ -195,7 +203,10 @@ class InitFlags(NewKeyFlags):
         """Whether any flag concerns an ACME issuer."""
         if self.declines_acme_ca or self.no_issuer:
             return False
-        return any((self.contact, self.ca, self.ca_bundle, self.eab_kid, self.challenge, self.domain, self.variables))
+        has_dns_variables = self.variables and not self.heartbeat
+        return any(
+            (self.contact, self.ca, self.ca_bundle, self.eab_kid, self.challenge, self.domain, has_dns_variables)
+        )
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -480,6 +491,14 @@ class InitQuestionnaire:
             return () if text.lower() in _EMPTY_ANSWERS else read_server_names(text.replace(",", " ").split())
 
         return self.dialogue.ask_setting("-names", question, parse_dns_names, answer=self.flags.names, default="")
+
+    def ask_heartbeat_settings(self) -> Settings:
+        """Ask for the heartbeat URL if -heartbeat is set, and return the settings for the `common` section."""
+        if not self.flags.heartbeat:
+            return {}
+        question = f"URL of the heartbeat monitor, or {readers.NO_HEARTBEAT_URL} to send no heartbeats"
+        url = self.dialogue.ask_setting("HEARTBEAT_URL", question, readers.read_heartbeat_url)
+        return {"heartbeat_url": url or readers.NO_HEARTBEAT_URL}
 
     def ask_dns_test_domain(self) -> str:
         """Ask for a domain for testing the DNS provider. An empty answer skips the test."""

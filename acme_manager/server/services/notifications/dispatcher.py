@@ -107,6 +107,13 @@ class NotificationDispatcher:
         """The inputs of system alerts: the node, its cluster and its CAs."""
         return self.alerts.context
 
+    def is_delivery_failing(self, receiver_name: str) -> bool:
+        """Return True if the last notification reached no recipient, or a failure of any leader awaits its retry."""
+        last_attempt = self.notifier.last.get(receiver_name)
+        if last_attempt is not None and last_attempt.error:
+            return True
+        return bool(self._states.get(receiver_name, NotificationState()).attempts)
+
     async def send_due_notifications(self) -> None:
         """Send the notifications that are due. Raises StorageUnavailable, StorageDenied."""
         has_all_receivers = await self.notifier.refresh_stored_receivers()

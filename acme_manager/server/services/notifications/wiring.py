@@ -13,6 +13,7 @@ from acme_manager.server.services.alerts.alerts import AlertCollector
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_key
 from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
+from acme_manager.server.services.notifications.heartbeat import Heartbeat
 from acme_manager.server.services.notifications.notifier import Notifier
 from acme_manager.server.services.notifications.receiver_store import ReceiverStore
 from acme_manager.server.services.notifications.silencer import Silencer
@@ -31,7 +32,7 @@ def make_notifier_and_dispatcher(
     receivers: ReceiverStore,
     silencer: Silencer,
 ) -> Notifier:
-    """Create the notifier, and register the worker that sends notifications and records alerts in the audit log."""
+    """Create the notifier, and register the tasks that send notifications and heartbeats, and audit alerts."""
     context = deps.context
     settings = context.settings
     notifier = Notifier(
@@ -75,4 +76,5 @@ def make_notifier_and_dispatcher(
         deps.tasks.on_every_node.add_periodic_worker(
             interval, "notifications", send_due_notifications, receivers_changed
         )
+        deps.tasks.on_leader.add_loops(Heartbeat(dispatcher).run)
     return notifier

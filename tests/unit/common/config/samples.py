@@ -13,6 +13,7 @@ INLINE: dict[str, Any] = {
         "api_keys": [{"hash": "b" * 64, "purpose": "Anna"}],
         "ring_keys": [KEY, OTHER_KEY],
         "plugins": [{"name": "dns", "path": "/opt/dns", "checksum": "c" * 64, "env": {"PASSWORD": "plugin secret"}}],
+        "heartbeat_url": "https://monitor.example/ping/secret",
         "notifications": [{"name": "chat", "to": "https://chat.example/hook", "signing_secret": "whsec_c2VjcmV0"}],
     },
     "issuer": {"le": {"ca_dir_url": "https://ca.example/dir", "eab": True, "kid": "12345", "hmac": "aG1hYw"}},

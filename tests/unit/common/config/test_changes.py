@@ -42,6 +42,7 @@ RELOADABLE_KEYS = {
     "common.http_client_retry_wait_min",
     "common.issuers_from_file_only",
     "common.notifications",
+    "common.heartbeat_url",
     "common.plugins",
     "common.rate_limit_enabled",
     "common.rate_limit_max_requests",

@@ -9,8 +9,8 @@ from markdown_it import MarkdownIt
 from acme_manager.server.notifiers.apprise_program import escape_markdown, neutralize_mentions_and_links
 from acme_manager.server.notifiers.send import (
     NotificationFailed,
-    _describe_webhook_error,
     compute_webhook_signature,
+    describe_http_error,
     mask_url_secrets,
 )
 
@@ -91,4 +91,6 @@ def test_addresses_stay_as_they_are() -> None:
 
 
 def test_closed_connection_is_described_in_words() -> None:
-    assert "closed the connection" in _describe_webhook_error(httpx.RemoteProtocolError("Server disconnected"))
+    assert "closed the connection" in describe_http_error(
+        httpx.RemoteProtocolError("Server disconnected"), "the webhook"
+    )
