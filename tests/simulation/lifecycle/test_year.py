@@ -175,7 +175,7 @@ _SMALLER_FLEETS = {
         "share_of_short_lived": 0,
     },
     "a new leader does not read the journal": _SHORT_LIVED
-    | {"certificates": 10, "share_of_ari": 0, "length": 18 * DAY},
+    | {"certificates": 10, "share_of_ari": 0, "length": 18 * DAY, "seed": 5},  # a leader dies during an order
 }
 
 
