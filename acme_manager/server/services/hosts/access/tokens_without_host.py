@@ -1,4 +1,4 @@
-"""Finds the access that the list of hosts does not show: the tokens with which no listed host has reported."""
+"""Finds the access that the list of hosts does not show: the tokens that no listed host uses."""
 
 from __future__ import annotations
 
@@ -20,15 +20,20 @@ class TokensWithoutHost:
     async def list_all(self) -> list[Token]:
         """Return the tokens of agents, and the tokens that never expire, that no listed host uses."""
         self.state.require_loaded()
-        token_ids = self.state.token_index.lasting_token_ids - self.reports.sender_ids
+        lasting_ids = self.state.token_index.lasting_token_ids
+        replaced_ids = {token_id for host in self.reports.all_reports().values() for token_id in host.former_senders}
+        token_ids = (lasting_ids - self.reports.sender_ids) | (lasting_ids & replaced_ids)
         tokens = filter(None, map(self.state.tokens.get, sorted(token_ids)))
-        return [token async for token in CooperativeIterator(tokens) if not self._is_listed_by_name(token)]
+        return [token async for token in CooperativeIterator(tokens) if not self._has_listed_host(token)]
 
     async def list_enrolled(self) -> list[Token]:
         """Return the tokens of the enrolled hosts that have never reported, or were removed from the list."""
-        return [token async for token in CooperativeIterator(await self.list_all()) if token.host]
+        tokens = CooperativeIterator(await self.list_all())
+        return [token async for token in tokens if token.host and token.id not in self.reports.sender_ids]
 
-    def _is_listed_by_name(self, token: Token) -> bool:
-        """Return True if a token's host last reported to an earlier release, which did not record the senders."""
+    def _has_listed_host(self, token: Token) -> bool:
+        if any(token.id in host.current_senders for host in self.reports.list_reports_sent_with_token(token.id)):
+            return True
+        # Earlier releases did not record the senders of reports.
         reports = self.reports.reports_of_host(token.username, token.host) if token.host else ()
         return any(not report.senders for report in reports)

@@ -16,11 +16,15 @@ async def list_tokens(api, route="tokens-without-host"):
     return await (await api.client.get(f"/api/v1/hosts/{route}", headers=ADMIN)).get_json()
 
 
+async def send_report(api, bearer, host):
+    report = {"host": host, "version": "1", "certificates": []}
+    await api.client.post("/api/v1/certificate/report", json=report, headers={"Authorization": f"Bearer {bearer}"})
+
+
 async def test_removed_host_is_shown_with_its_last_use_after_a_year_and_a_restart():
     async with open_api() as api:
         token, bearer = await api.harness.tokens.create_token(token_params(machine="agent", duration=""))
-        report = {"host": "web-1", "version": "1", "certificates": []}
-        await api.client.post("/api/v1/certificate/report", json=report, headers={"Authorization": f"Bearer {bearer}"})
+        await send_report(api, bearer, "web-1")
         assert await list_tokens(api) == []
         admin = await administrator(api)
         page = await admin.follow(await admin.submit((await admin.get("hosts")).form("hosts-dismiss")))
@@ -39,6 +43,18 @@ async def test_removed_host_is_shown_with_its_last_use_after_a_year_and_a_restar
         assert f"Last used: {NOW.date()} · Expires: Never" in page.id("unreported-machines").text
         await admin.submit(await admin.open_confirmation(page, "token-revoke"), typed=token.username)
         assert await status_of(api, bearer) == 401
+        assert await list_tokens(api) == []
+
+
+async def test_token_that_a_listed_host_has_stopped_using_is_shown():
+    async with open_api() as api:
+        params = token_params(machine="agent", duration="")
+        old, old_bearer = await api.harness.tokens.create_token(params)
+        _, new_bearer = await api.harness.tokens.create_token(params)
+        await send_report(api, old_bearer, "web-1")
+        await send_report(api, new_bearer, "web-1")
+        assert [token["id"] for token in await list_tokens(api)] == [old.id]
+        await send_report(api, old_bearer, "web-2")
         assert await list_tokens(api) == []
 
 
