@@ -148,7 +148,7 @@ class LocalServiceProber:
             for identity in observations
             if any(observation.needs_reload for observation in observations[identity])
         )
-        self._collect_unmanaged_certificates(installed, observations)
+        self._collect_unmanaged_certificates(installed, observations, expected)
         return observations
 
     def survey_ports(
@@ -247,7 +247,10 @@ class LocalServiceProber:
         )
 
     def _collect_unmanaged_certificates(
-        self, installed: InstalledCertificateIndex, observations: Mapping[str, Sequence[ServedCertificateObservation]]
+        self,
+        installed: InstalledCertificateIndex,
+        observations: Mapping[str, Sequence[ServedCertificateObservation]],
+        expected: Collection[str],
     ) -> None:
         """Fill `unmanaged` and `discovered` with the certificates that are neither installed nor a predecessor."""
         predecessors = {
@@ -256,10 +259,19 @@ class LocalServiceProber:
             for observation in observed
             if observation.needs_reload
         }
+        # During a reload, an old worker may answer only the probe without a name, which yields no observation.
+        being_replaced = {
+            (endpoint, serial)
+            for endpoint, ports in installed.known_ports.items()
+            for identity in ports.keys() & expected
+            for serial in ports[identity].serials
+        }
         served = [
             (listener, leaf)
             for listener, leaf in self._list_served_leaves()
-            if leaf.fingerprint not in predecessors and not installed.is_installed(leaf)
+            if leaf.fingerprint not in predecessors
+            and (listener.endpoint, leaf.serial) not in being_replaced
+            and not installed.is_installed(leaf)
         ]
         self.unmanaged = []
         self.discovered = []

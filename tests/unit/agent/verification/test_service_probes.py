@@ -140,6 +140,18 @@ async def test_first_run_probes_all_ports_of_a_known_service(host: Host, monkeyp
     assert [discovered.names for discovered in host.sights.unmanaged] == ["nas"]
 
 
+async def test_predecessor_that_an_old_worker_serves_during_a_reload_is_not_discovered(host: Host) -> None:
+    host.serve(NGINX, 443, **{"": leaf("www"), "www": leaf("www", 2)})  # the probe without a name comes first
+    port = KnownPort(program="nginx", serials=frozenset({leaf("www").serial}))
+    evidence = {"www": CertificateEvidence(ports={host.listeners[0].endpoint: port})}
+    installed = InstalledCertificateIndex({"www": leaf("www", 2)}, {}, NOW, evidence=evidence)
+    await host.sights.probe_services(installed, expected={"www"})
+    assert host.sights.discovered == []
+
+    await host.sights.probe_services(installed)  # still served in the next run, so the default site has a copy
+    assert [discovered.serial for discovered in host.sights.unmanaged] == [leaf("www").serial]
+
+
 async def test_unmanaged_certificate_is_probed_again_to_detect_its_renewal(
     host: Host, autojump_clock: MockClock
 ) -> None:
