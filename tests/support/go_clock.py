@@ -7,6 +7,7 @@ process's memory shifts the time that the process sees. Timers are unaffected, b
 from __future__ import annotations
 
 import platform
+import shutil
 import struct
 from functools import cache
 from pathlib import Path
@@ -29,9 +30,9 @@ def _place_in(program: Path) -> int:
     return code.index(_instruction(_EPOCHS)) + 1
 
 
-def _address(pid: int) -> int:
+def _address(pid: int, program: Path) -> int:
     """Return the constant's address in memory."""
-    place = _place_in(Path(f"/proc/{pid}/exe").readlink())
+    place = _place_in(program)
     for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
         span, _, offset, _, inode, *_ = line.split()
         start, end = (int(edge, 16) for edge in span.split("-"))
@@ -40,12 +41,24 @@ def _address(pid: int) -> int:
     raise ProcessLookupError(f"process {pid} has not mapped its program: it is starting or exiting")
 
 
-def set_clock(pid: int, ahead: int) -> None:
+def set_clock(pid: int, ahead: int, original: Path | None = None) -> None:
     """Offset a process's clock by the given seconds, which may be negative.
 
+    If the process runs a copy from `copy_with_clock`, pass the `original` of that copy.
     Raises ProcessLookupError or FileNotFoundError if the process is starting or exiting.
     """
-    address = _address(pid)
+    address = _address(pid, original or Path(f"/proc/{pid}/exe").readlink())
     with Path(f"/proc/{pid}/mem").open("r+b", buffering=0) as memory:
         memory.seek(address)
         memory.write(struct.pack("<I", _EPOCHS + ahead))
+
+
+def copy_with_clock(original: Path, copy: Path, ahead: int) -> None:
+    """Create or atomically replace a copy of a program, whose clock is offset by the given seconds from its start."""
+    place = _place_in(original)
+    unfinished = copy.with_suffix(".new")
+    shutil.copy(original, unfinished)
+    with unfinished.open("r+b") as binary:
+        binary.seek(place)
+        binary.write(struct.pack("<I", _EPOCHS + ahead))
+    unfinished.replace(copy)

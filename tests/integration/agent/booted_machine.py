@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -18,7 +18,7 @@ UNIT = ROOT / "config/systemd/acme-manager-client.service"
 
 
 @contextmanager
-def booted_machine(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
+def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str] = ()) -> Iterator[DebianContainer]:
     """Boot the files of this machine, unless it lacks programs: then the test is skipped."""
     for program in programs:
         find_program(program)
@@ -34,6 +34,7 @@ def booted_machine(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
         "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
         f"--bind={tmp_path}:/srv",
         *(f"--bind-ro={folder}" for folder in sorted(ours)),
+        *nspawn_options,
     ]
     with boot_container(
         root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)

@@ -1,0 +1,97 @@
+"""Machines with systemd on a private network, with the product installed as its packages do."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+import attrs
+import pytest
+
+from scripts.packages.system import DebianContainer
+from tests.integration.agent.booted_machine import ROOT, booted_machine
+from tests.support.namespace_hosts import open_hosts, why_no_hosts
+from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
+
+SETTLE_TIMEOUT_SECONDS = 3 * WAIT_TIMEOUT_SECONDS  # some workers of the server run once a minute
+_INSTALL_SCRIPT = f"""
+ln -sf {sys.prefix}/bin/acme-manager* /usr/bin/
+cp {ROOT}/config/systemd/*.service /etc/systemd/system/
+cp {ROOT}/config/packages/files/*/etc/default/* /etc/default/
+systemd-sysusers {ROOT}/config/packages/files/acme-manager-server/usr/lib/sysusers.d/acme-manager.conf
+install -d -m 2750 -g acme-manager /etc/acme-manager
+"""
+
+
+@attrs.define(eq=False)
+class Machine:
+    """A container with its own host name, address and files."""
+
+    name: str
+    _container: DebianContainer
+    _variables: dict[str, str] = attrs.field(factory=lambda: {"HOME": "/root"})
+
+    def run(self, script: str) -> str:
+        """Run a script as root in /srv, and return its output. Raises Failed."""
+        return self._container.run(f"cd /srv; export {_format_assignments(self._variables)}\n{script}")
+
+    def run_on_terminal(self, command: str) -> str:
+        """Run a command on a terminal, and press Enter at all questions. Raises Failed."""
+        return self.run(f"yes '' | head | script --quiet --return --command {shlex.quote(command)} /dev/null")
+
+    def wait_for(self, command: str) -> None:
+        """Repeat a command until the command succeeds. Raises Failed, with the machine's journal."""
+        loop = shlex.quote(f"until ({command}) >last-attempt 2>&1; do sleep 1; done")
+        self.run(f"timeout {SETTLE_TIMEOUT_SECONDS} sh -c {loop} || {{ cat last-attempt; journalctl -n 30; exit 1; }}")
+
+    def set_environment(self, variables: Mapping[str, str]) -> None:
+        """Set variables for all scripts and services that start from now on."""
+        self.run(f"systemctl set-environment {_format_assignments(variables)}")
+        self._variables.update(variables)
+
+    def file(self, path: str | Path) -> Path:
+        """Return the path through which the test reaches a file of this machine."""
+        return Path(f"/proc/{self._container.leader}/root{path}")
+
+    def find_processes(self, program: str) -> Iterator[int]:
+        """Yield the IDs, as the test sees them, of this machine's processes that run a program."""
+        pending = [self._container.leader]
+        while pending:
+            pid = pending.pop()
+            with suppress(FileNotFoundError, ProcessLookupError):
+                if Path(f"/proc/{pid}/comm").read_text().strip() == program:
+                    yield pid
+                for thread in Path(f"/proc/{pid}/task").iterdir():
+                    with suppress(FileNotFoundError, ProcessLookupError):
+                        pending += map(int, (thread / "children").read_text().split())
+
+
+def _format_assignments(variables: Mapping[str, str]) -> str:
+    return shlex.join(f"{name}={value}" for name, value in variables.items())
+
+
+@asynccontextmanager
+async def open_machines(folder: Path, dns_names: Mapping[str, str]) -> AsyncIterator[dict[str, Machine]]:
+    """Boot one machine for each host name in `dns_names`, whose values are further names separated by spaces."""
+    if reason := why_no_hosts():
+        pytest.skip(reason)
+    async with open_hosts(folder, list(dns_names)) as network:
+        addresses = "".join(f"{host.address} {host.name} {dns_names[host.name]}\n" for host in network.hosts)
+        with ExitStack() as stack:
+            machines = {}
+            for host in network.hosts:
+                options = [
+                    f"--machine={host.name}-{os.getpid()}",
+                    f"--network-namespace-path=/proc/{os.getpid()}/fd/{host.namespace}",
+                ]
+                booted = booted_machine(new_folder(folder, host.name), "systemd-nspawn", nspawn_options=options)
+                machine = Machine(host.name, stack.enter_context(booted))
+                machine.run(f"hostname {host.name}; systemctl stop '*.timer'")
+                machine.run(f"rm -f /etc/hosts; echo '{addresses}127.0.0.1 localhost' >/etc/hosts")
+                machine.run(_INSTALL_SCRIPT)
+                machines[host.name] = machine
+            yield machines
