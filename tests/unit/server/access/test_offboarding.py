@@ -300,6 +300,7 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
 async def test_token_that_is_being_created_does_not_outlive_the_offboarding(monkeypatch):
     async with open_site() as site:
         tokens = site.api.services.access.tokens
+        params = token_params(username=TEAM, duration="90d")
         origin = CredentialOrigin.for_member("ann", TEAM)
         storage_answers = trio.Event()
         put = type(site.storage).put
@@ -311,13 +312,13 @@ async def test_token_that_is_being_created_does_not_outlive_the_offboarding(monk
 
         monkeypatch.setattr(type(site.storage), "put", put_token_slowly)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lambda: tokens.create_token(token_params(username=TEAM), origin=origin))
+            nursery.start_soon(lambda: tokens.create_token(params, origin=origin))
             await trio.testing.wait_all_tasks_blocked()
             nursery.start_soon(lambda: offboard(site, in_use="end"))
             await trio.testing.wait_all_tasks_blocked()
             storage_answers.set()
         with pytest.raises(AccessDenied):
-            await tokens.create_token(token_params(username=TEAM), origin=origin)
+            await tokens.create_token(params, origin=origin)
         assert tokens.list_tokens() == []
 
 

@@ -14,7 +14,7 @@ from acme_manager.common.ports.acme_clients import AcmeAccountSummary, AcmeClien
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
 from acme_manager.domain.access.session import compute_truncated_sha256
-from acme_manager.domain.access.token import Token, has_token_expired, remove_creator_from_purpose
+from acme_manager.domain.access.token import Token, remove_creator_from_purpose
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.audit.subjects import AuditSubject
 from acme_manager.domain.cluster import formats
@@ -238,9 +238,8 @@ class Offboarding:
 
     def _choose_credentials_to_keep(self, request: OffboardingRequest, credentials: ObtainedCredentials) -> set[str]:
         """Return the IDs of the tokens and accounts to hand over. Raises InvalidRequest, Conflict."""
-        now = self.deps.clock.now()
         tokens = [reviewed.token for reviewed in credentials.tokens]
-        valid_ids = {token.id for token in tokens if not has_token_expired(token, now)}
+        valid_ids = {token.id for token in tokens}
         valid_ids.update(account.id for account in credentials.accounts)
         kept_ids = set(request.hand_over)
         if not kept_ids <= valid_ids:  # the values are not quoted, because one may be a secret
@@ -325,7 +324,7 @@ class Offboarding:
                 if not reviewed.keeps_secret_without(person):
                     purpose = remove_creator_from_purpose(token.purpose) or "handed over"
                     rotated, bearer = await self.tokens.rotate_secret(
-                        token.id, origin=request.successor, purpose=purpose
+                        token.id, origin=request.successor, purpose=purpose, allow_expired=True
                     )
                     result.new_secrets.append(NewSecret(token=rotated, bearer=bearer, hosts=reviewed.hosts))
                 if reviewed.keeps_secret_without(person) or token.provenance.enrolled_by:

@@ -15,7 +15,6 @@ from acme_manager.domain.access.token import (
     Token,
     compute_latest_token_expiry,
     format_token_expiry,
-    has_token_expired,
     parse_token_expiry,
     set_machine_kind,
     set_token_renewal_period,
@@ -43,20 +42,22 @@ def check_member_lifetime(team: Team, token: Token) -> None:
     )
 
 
-def extend_end_date(token: Token, end: datetime | None, now: datetime) -> Token:
+def extend_end_date(token: Token, end: datetime | None) -> Token:
     """Return a token with a later end date, or with none. Secrets that were superseded stay invalid.
 
-    A host's renewable token becomes an agent token, so that its secret keeps rotating. Raises InvalidRequest.
+    A host's token that outlasts its renewal period becomes an agent token, so that its secret keeps rotating. Raises
+    InvalidRequest.
     """
-    current_end = now if has_token_expired(token, now) else compute_latest_token_expiry(token)
+    current_end = parse_token_expiry(token.expires)
     if end is not None and end < current_end:
-        validity = "never expires" if token.expires == NEVER_EXPIRES else f"can be used until {current_end:%Y-%m-%d}"
+        validity = "never expires" if token.expires == NEVER_EXPIRES else f"is valid until {current_end:%Y-%m-%d}"
         raise InvalidRequest(
             f"the token {validity}, so this duration would not extend it. To shorten a token, rotate the token with a "
             "new duration",
             "duration",
         )
-    if token.host and token.renewal and token.renewal.until:
+    outlasts_renewals = end is None or end >= compute_latest_token_expiry(token)
+    if token.host and token.renewal and token.renewal.until and outlasts_renewals:
         token = set_machine_kind(token, MachineKind.AGENT)
     return attrs.evolve(token, expires=format_token_expiry(end))
 

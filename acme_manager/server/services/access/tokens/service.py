@@ -207,10 +207,12 @@ class Tokens:
         origin: CredentialOrigin = UNKNOWN_ADMINISTRATOR,
         purpose: str = "",
         end_acme_accounts: bool = False,
+        allow_expired: bool = False,
     ) -> tuple[Token, str]:
         """Give a token a new secret, and return it with its bearer value. Its rights and expiry date stay the same.
 
-        A `purpose` replaces the current purpose. The other arguments are as for `replace_token`.
+        A `purpose` replaces the current purpose. With `allow_expired`, an expired token gets a secret that works after
+        an extension. The other arguments are as for `replace_token`.
 
         Raises TokenNotFound, Conflict if the token has expired or been changed meanwhile, and the errors of
         `TokenWriter.write_with_new_secret`.
@@ -219,7 +221,8 @@ class Tokens:
         async with self.lock_token(token_id):
             old, version = await self._read_for_update(token_id)
             self._require_unchanged(token_id, expected_version)
-            self._require_unexpired(old)
+            if not allow_expired:
+                self._require_unexpired(old)
             secret = generate_token_secret()
             token = attrs.evolve(
                 copy_token_validity(old, old),
@@ -359,8 +362,7 @@ class Tokens:
             for creator in (token.creator, *token.provenance.enrolled_by):  # a restore can bring their tokens back
                 if creator.startswith(SSO_ACTOR_PREFIX):
                     self._users.reject_offboarded(creator.removeprefix(SSO_ACTOR_PREFIX))
-            now = self._clock.now()
-            token = extend_end_date(token, None if lifetime is None else now + lifetime, now)
+            token = extend_end_date(token, None if lifetime is None else self._clock.now() + lifetime)
             self.check_lifetime(token)
             await self.wait_for_field_support(machine=bool(token.machine))
             await self._writer.update_keeping_secret(token, version)

@@ -149,6 +149,31 @@ async def test_expired_token_of_a_locked_out_host_cannot_be_extended():
         await post(api, f"/token/{token['id']}/extend", {"duration": "1y"}, 404)
 
 
+async def test_hand_over_of_an_expired_token_ends_the_secret_that_the_person_knows():
+    clock = MovableClock()
+    async with open_api(clock=clock) as api:
+        params = token_params(username="alice", machine="agent", duration="30d")
+        token, known_bearer = await api.services.access.tokens.create_token(params, origin=MEMBER)
+        report(api, "web1", {"id": token.id})
+        clock.at += timedelta(days=100)
+        result = await post(api, "/users/offboard", {"user": "anna", "in_use": "hand_over"})
+        await post(api, f"/token/{token.id}/extend", {"duration": "1y"})
+        assert not await is_accepted(api, known_bearer)
+        assert await is_accepted(api, result["new_secrets"][0]["token"])
+
+
+async def test_extended_token_keeps_renewing_itself_within_a_longer_renewal_period():
+    clock = MovableClock()
+    async with open_api(clock=clock) as api:
+        token = await post(api, "/token", AGENT | {"machine": "", "duration": "90d", "renewable_for": "10y"}, 201)
+        await post(api, f"/token/{token['id']}/extend", {"duration": "1y"})
+        bearer = token["token"]
+        for _ in range(24):
+            clock.at += timedelta(days=30)
+            bearer = await run_agent(api, bearer)
+        assert not await is_accepted(api, token["token"])
+
+
 async def test_token_that_an_offboarding_has_left_behind_cannot_be_extended():
     async with open_api() as api:
         token, _ = await api.services.access.tokens.create_token(token_params(duration="30d"), origin=MEMBER)
