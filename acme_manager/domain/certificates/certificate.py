@@ -153,7 +153,9 @@ class Certificate(
     acme_client: str = ""  # that client's program, such as `Caddy/2.6.2`
     moved_to: str = ""  # the issuer for renewals; empty: `issuer`
     acme_replaces: str = ""  # the serial number that the ACME client declared as replaced; empty if none
-    revoked_at: int = 0  # when it was revoked without being deleted, because its key may be compromised
+    # When it was revoked without being deleted, because its key may be compromised. Other revocations leave the field
+    # at 0: `SerialIndex.look_up` says whether a version is revoked.
+    revoked_at: int = 0
     others: str = ""  # other certificates issued for this record: `serial:issued:expires[:replaced],…` (issued.py)
     leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty in records of earlier releases
     acme_not_after: int = 0  # the expiry that its ACME client has requested, which `days` approximates; 0: none

@@ -321,3 +321,32 @@ async def test_certificate_that_was_renewed_before_its_hold_is_held_too(tmp_path
         await node.ca.records.add_revoked(leaf)
         await node.api.services.private_cas.reconcile()
         assert reviews.list_held_certificates() == [WORKER.key]
+
+
+async def test_history_shows_the_revocation_of_an_earlier_or_deleted_version(tmp_path):
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        harness = node.api.harness
+        await node.set_up_engine()
+        first, _ = await node.issue("worker")
+        second = (await harness.certificates.renew(WORKER, "requested")).certificate
+        third = (await harness.certificates.renew(WORKER, "requested")).certificate
+
+        async def list_valid_serials():
+            versions = await harness.removal.revocations.read_all_versions(WORKER)
+            return {version.info.serial for version in versions if version.info.valid}
+
+        with case("an earlier version, directly in the engine"):
+            await node.ca.revoke_certificate(first)
+            await node.api.services.private_cas.revalidate()
+            assert await list_valid_serials() == {second.serial, third.serial}
+
+        with case("an earlier version, by its serial number"):
+            (await node.as_admin("revocations", serial=second.serial)).raise_for_status()
+            assert await list_valid_serials() == {third.serial}
+            assert not get_renewal_state(node).error
+
+        with case("a deleted certificate"):
+            await harness.removal.delete(WORKER, revoke=False)
+            (await node.as_admin("revocations", serial=third.serial)).raise_for_status()
+            assert await list_valid_serials() == set()
+            assert harness.state.serials.look_up(third).is_revoked

@@ -282,7 +282,7 @@ def with_certificate_details(
     cert_info = parse_leaf_certificate(stored.cert)
     return replace(
         version,
-        valid=cert_info.not_after > now and not stored.certificate.revoked_at,
+        valid=cert_info.not_after > now,
         serial=cert_info.serial,
         fingerprint=stored.certificate.fingerprint,
         issuer=stored.certificate.actual_issuer,
@@ -437,7 +437,9 @@ class CertificateVersionStore:
             info = with_certificate_details(version, stored, self.deps.clock.now())
         except ValueError as error:
             return LoadedVersion(info=replace(version, error=f"can't be read: {error}"), stored=stored)
-        is_revoked = self.deps.state.serials.look_up(info.serial, [info.issuer]).is_revoked
+        metadata = replace(stored.certificate, serial=info.serial)  # old records lack the serial number
+        # A renewal drops revoked versions from the record, after which no CRL check could store their revocation.
+        is_revoked = self.deps.state.serials.look_up(metadata, stored_only=True).is_revoked
         info = replace(info, valid=info.valid and not is_revoked, revoked=is_revoked)
         return LoadedVersion(info=info, stored=stored, has_foreign_fields=has_foreign_fields)
 

@@ -29,6 +29,7 @@ from acme_manager.server.issuance.vault_pki import PkiIssuer
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.server.services.certificate_store.versions import LoadedVersion
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import (
     AffectedRecords,
@@ -317,28 +318,45 @@ class PrivateCaService:
             message = f"certificate {serial} expired on {format_utc_time(expiry)}, so there is nothing to revoke"
             raise InvalidRequest(message, field)
         await self._deps.ring.confirm_leadership()
-        managed = await self._find_managed_record(certificate)
+        managed = await self._find_managed_version(ca, certificate)
         if managed is None:
             await store_audit_intent(f"serial {serial}")
             was_valid = await ca.revoke_certificate(certificate)
-        else:  # so that its agent generates a new key, and the certificate is renewed
-            was_valid = await self._revocations.revoker.revoke(managed)
-            if managed.certificate.csr and not managed.certificate.acme_account:
-                require_new_key(self._deps, managed.certificate, "an administrator has revoked the certificate")
-            self._revalidator.replace_revoked_now()
+        else:
+            was_valid = await self._revoke_managed_version(managed)
         return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
 
-    async def _find_managed_record(self, certificate: x509.Certificate) -> StoredCertificate | None:
-        """Return the record whose current version is this certificate, if its issuer is still configured."""
+    async def _find_managed_version(
+        self, ca: EnginePrivateCa, certificate: x509.Certificate
+    ) -> StoredCertificate | None:
+        """Return the current, earlier or deleted version that is this certificate, if its issuer still uses the CA."""
         serial = f"{certificate.serial_number:x}"
-        issuers = self._cas_by_issuer()
         await self._take_over.wait_until_loaded()
+        versions: list[LoadedVersion] = []
         for record in await self._deps.state.serials.look_up(serial).find_records():
-            if record.actual_issuer in issuers and normalize_serial(record.serial) == serial:
-                stored, _ = await self._store.read_version(record.id)
-                if stored is not None and next(iter_certificates_in_text(stored.cert), None) == certificate:
-                    return stored
+            versions += await self._revocations.find_by_serial(serial, [record.id])
+        versions += await self._revocations.unrevoked.find_by_serial(serial)
+        cas = self._cas_by_issuer()
+        for version in versions:
+            if version.stored is None or cas.get(version.info.issuer) is not ca:
+                continue
+            if next(iter_certificates_in_text(version.stored.cert), None) == certificate:
+                return version.stored
         return None
+
+    async def _revoke_managed_version(self, stored: StoredCertificate) -> bool:
+        """Revoke a version, and have it replaced if it is current. Return whether it was valid until now."""
+        was_valid = await self._revocations.revoker.revoke(stored)
+        serial = normalize_serial(stored.certificate.serial)
+        current = self._deps.state.certificates.get(stored.certificate.key)
+        if current is not None and normalize_serial(current.serial) == serial:
+            if current.csr and not current.acme_account:
+                require_new_key(self._deps, current, "an administrator has revoked the certificate")
+            self._revalidator.replace_revoked_now()
+        for copy in await self._revocations.unrevoked.find_by_serial(serial):
+            if copy.stored is not None and copy.info.issuer == stored.certificate.actual_issuer:
+                await self._revocations.unrevoked.remove_copy(copy.stored.certificate.id, serial)
+        return was_valid
 
     async def filter_expired_serials(self, issuer: str, serials: Collection[int]) -> Collection[int]:
         """Return the serial numbers that have left the CRL because their certificates expired."""

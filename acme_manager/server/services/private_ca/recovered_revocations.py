@@ -48,13 +48,13 @@ class RecoveredRevocationHandler:
         await self.take_over.wait_until_loaded()
         await self.restore_reviews.wait_until_reloaded()
         review = self.restore_reviews.get_open_review()
-        if review is None and not are_all_after_backup:
-            return
+        # Unlike a backup, a snapshot includes the engine with the earlier revocations.
+        is_snapshot = review is not None and review.is_from_running_nodes
+        if not (are_all_after_backup or is_snapshot):
+            return  # a new engine lacks the backup's own revocations too; `record_restore` has held the later ones
         change_counts = self.deps.collections.count_changes()
-        if review is not None and review.is_from_running_nodes:
-            are_all_after_backup = True  # unlike a backup, a snapshot includes the engine with the earlier revocations
         revoked = {f"{number:x}" for number in revoked_serials}
-        unknown_serials = set(revoked if are_all_after_backup else ())
+        unknown_serials = set(revoked)
         restored_at = review.restored_at if review else self.deps.clock.now()
         held = []
         async for certificate in self.deps.state.certificates.iter_records_cooperatively():
@@ -67,7 +67,7 @@ class RecoveredRevocationHandler:
                 versions = await self.revocations.read_all_versions(certificate.id)
                 serials = [*serials, *(version.info.serial for version in versions)]
                 unknown_serials.difference_update(serials)
-            if not certificate.revoked_at and not revoked.isdisjoint(serials):
+            if not revoked.isdisjoint(serials):
                 held.append(certificate)
         await self.restore_reviews.hold_names(held, unknown_serials)
         await self.deps.collections.flush_before_acknowledgement(change_counts)

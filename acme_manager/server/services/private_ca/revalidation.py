@@ -19,6 +19,7 @@ from acme_manager.common.errors import IssuanceFailed, StorageDenied, Unavailabl
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.client_validation import DefectKind, validate_as_client
+from acme_manager.domain.certificates.issued import get_metadata_for_serial, list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
@@ -202,7 +203,7 @@ class CertificateRevalidator:
             return
         listed: list[Certificate] = []
         async for certificate in CooperativeIterator(certificates):
-            self._record_revoked_versions_on_hosts(published, certificate)
+            self._record_revoked_earlier_versions(published, certificate)
             if _is_listed(published, certificate.serial) and self._crls.may_be_revoked(certificate):
                 listed.append(certificate)
         if listed:
@@ -210,13 +211,17 @@ class CertificateRevalidator:
             records = (self._deps.state.certificates.get(certificate.key) for certificate in listed)
             await self._crls.check_certificates([record for record in records if record])
 
-    def _record_revoked_versions_on_hosts(self, published: PublishedCaState, certificate: Certificate) -> None:
-        """Publish the revocation of the earlier versions that hosts still have, until the current version expires."""
+    def _record_revoked_earlier_versions(self, published: PublishedCaState, certificate: Certificate) -> None:
+        """Publish the revocation of the earlier versions that the record lists or that hosts still have.
+
+        If only hosts know a version, its revocation is kept until the current version expires.
+        """
         revoked = self._crls.revoked
         issuer = certificate.actual_issuer
-        for serial in self._reports.identifiers_in_use(certificate.id) - {normalize_serial(certificate.serial)}:
+        serials = {*list_current_and_previous_serials(certificate), *self._reports.identifiers_in_use(certificate.id)}
+        for serial in serials - {normalize_serial(certificate.serial)}:
             if _is_listed(published, serial) and not self._deps.state.serials.look_up(serial, [issuer]).is_revoked:
-                validity = get_validity_period(certificate)
+                validity = get_validity_period(get_metadata_for_serial(certificate, serial))
                 if validity is not None and validity.end > self._deps.clock.now():
                     revoked.record_serial(serial, issuer, validity.end)
 

@@ -138,7 +138,7 @@ class VersionSearch:
                 serial=version.info.serial,
                 expires_at=version.info.not_after,
                 is_deleted=current is None,
-                is_revoked=not version.info.valid and self._is_future(version.info.not_after),
+                is_revoked=version.info.revoked and self._is_future(version.info.not_after),
             )
             if access.covers(match.record):
                 matches.setdefault((key, match.serial), match)

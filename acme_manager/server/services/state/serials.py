@@ -68,13 +68,19 @@ class SerialIndex:
             yield
 
     def look_up(
-        self, version: str | Certificate, issuers: Iterable[str] | None = None, authority: str | None = None
+        self,
+        version: str | Certificate,
+        issuers: Iterable[str] | None = None,
+        authority: str | None = None,
+        *,
+        stored_only: bool = False,
     ) -> SerialStatus:
         """Return the status of a version, given its record or its normalized serial number.
 
         Two CAs can assign the same number. `issuers`, and an authority key identifier in base64url, limit which
         revocations count. A record supplies its own issuer. The revocation marks in the record and in its renewal state
-        count too, because an earlier release may have stored only these marks.
+        count too, because an earlier release may have stored only these marks. `stored_only` ignores the renewal
+        state, which the next renewal discards.
         """
         if isinstance(version, str):
             serial = version
@@ -82,7 +88,7 @@ class SerialIndex:
         else:
             serial = normalize_serial(version.serial)
             issuers = [version.actual_issuer] if issuers is None else issuers
-            is_marked = bool(version.revoked_at) or self._get_renewal_state(version).is_revoked
+            is_marked = bool(version.revoked_at) or (not stored_only and self._get_renewal_state(version).is_revoked)
         revoked_until = 0
         for issuer in self.revoking_issuers if issuers is None else issuers:
             entry_key = f"{serial}/{issuer}"

@@ -94,6 +94,23 @@ async def test_replacing_restore_keeps_more_compromised_keys_than_one_record_hol
     assert await read_entries(storage) == dict(compromised)
 
 
+async def test_restore_holds_no_certificate_that_was_revoked_before_the_backup():
+    storage = create_storage("production", "")
+    async with open_buyer(storage=storage) as buyer:
+        serials = []
+        for name in ("before", "after"):
+            issued = await buyer.send("POST", "certificate", 201, issuer="test", domain="example.com", name=name)
+            serials.append(int(issued["serial"], 16))
+    storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", f"{serials[0]:x}"), {"pem": ""})
+    backup = await create_backup_bytes(storage)
+    storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", f"{serials[1]:x}"), {"pem": ""})
+    await restore(backup, storage, replacing=True)
+    async with open_buyer(storage=storage) as buyer:
+        handler = buyer.api.services.private_cas._recovered_revocations
+        await handler.hold_restored_certificates(serials, are_all_after_backup=False)  # a new engine lacks both
+        assert handler.restore_reviews.list_held_certificates() == ["alice/after"]
+
+
 async def test_replacing_restore_holds_a_revoked_certificate_before_any_node_starts():
     storage = create_storage("production", "")
     async with open_buyer(storage=storage) as buyer:

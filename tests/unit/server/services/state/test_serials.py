@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import attrs
 import pytest
 from msgspec.structs import replace
 
@@ -28,3 +29,7 @@ async def test_each_trace_of_a_revocation_applies_only_to_its_version(trace: str
             harness.removal.revocations.versions.revoked.record_revocation(stored)
         assert harness.state.serials.look_up(certificate).is_revoked
         assert not harness.state.serials.look_up(other_version).is_revoked
+        versions = harness.removal.revocations.versions
+        in_history = versions.wrap_stored_version(1, attrs.evolve(stored, certificate=certificate)).info
+        is_stored = trace != "renewal state"
+        assert (in_history.revoked, in_history.valid) == (is_stored, not is_stored)
