@@ -17,6 +17,7 @@ from rich.text import Text
 
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 
@@ -71,7 +72,7 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
         days_left=days_left,
         next_renewal=None if server_certificate.renewal_paused else renewal,
         renewal_paused=server_certificate.renewal_paused,
-        renewed_manually=server_certificate.imported,
+        renewed_manually=server_certificate.renewer is Renewer.PERSON,
     )
 
 

@@ -11,6 +11,7 @@ import attrs
 from acme_manager.domain.access.patterns import escape_glob_pattern
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 
 T = TypeVar("T")
 
@@ -93,9 +94,11 @@ HISTORY = NotIndexed("The records describe past events, and don't need the objec
 UNFINISHED_WORK = NotIndexed("The leader checks the named objects again before it finishes the work")
 
 CERTIFICATE_REFERENCES: References[Certificate] = {
-    Relation.ACME_CLIENT_HAS_CERTIFICATE: lambda key, certificate: [key] if certificate.acme_account else [],
+    Relation.ACME_CLIENT_HAS_CERTIFICATE: lambda key, certificate: (
+        [key] if certificate.renewer is Renewer.CLIENT else []
+    ),
     Relation.ACME_CLIENT_ORDERS_FROM_ISSUER: (  # the client's directory URL may have the name
-        lambda _key, certificate: [certificate.issuer] if certificate.acme_account else []
+        lambda _key, certificate: [certificate.issuer] if certificate.renewer is Renewer.CLIENT else []
     ),
     Relation.CERTIFICATE_OF_TEAM: lambda _key, certificate: [certificate.owner],
     Relation.CERTIFICATE_ORDERED_BY_ACCOUNT: lambda _key, certificate: [certificate.acme_account],

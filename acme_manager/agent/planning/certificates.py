@@ -34,6 +34,7 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
@@ -69,7 +70,7 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
             "pull-only to full mode' in the manual. If the certificate is already on the server, this token can't "
             f"read it. {_GRANT_ADVICE}"
         )
-    if server_certificate.acme_account:
+    if server_certificate.renewer is Renewer.CLIENT:
         reason = "only the ACME client that ordered the certificate has its key: install another certificate"
         return subject.make_blocked_step(reason) if is_install_entry else None
     step = plan_file_update(subject, server_certificate, backup_enabled=True)

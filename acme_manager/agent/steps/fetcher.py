@@ -33,6 +33,7 @@ from acme_manager.agent.steps.model import PlannedStepFailed, require_configured
 from acme_manager.agent.steps.orders import CertificateOrderer
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.times import format_approximate_duration
 
@@ -159,7 +160,7 @@ class CertificateFetcher:
         if would_renewal_be_expired(stored, server_now=self.context.server_time, now=self.context.clock.now()):
             await self.installer.fail_if_expired_replaces_valid(step, stored)
         entry = self.context.state_file.entries.get(step.identity)
-        needs_person = stored.certificate.imported or find_lost_issuer_move(stored.certificate, entry)
+        needs_person = stored.certificate.renewer is Renewer.PERSON or find_lost_issuer_move(stored.certificate, entry)
         if needs_person or self.context.config.only_installs(step.identity) or step.configured is None:
             installed = await self.installer.read_installed_files(step)
             if entry and self.context.config.only_installs(

@@ -8,6 +8,7 @@ import hashlib
 import attrs
 
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.limits.sizes import KIB
 
@@ -23,7 +24,7 @@ def compute_certificate_digests(certificate: Certificate) -> bytes:
     Labels, name and owner are not part of a digest, so changing them does not change the selection.
     """
     serials = list_current_and_previous_serials(certificate) or [certificate.key]
-    if not certificate.acme_account:
+    if certificate.renewer is not Renewer.CLIENT:
         serials = serials[:1]
     identities = (f"{certificate.issuer}\n{certificate.domain}\n{serial}" for serial in serials)
     return b"".join(hashlib.sha256(text.encode(errors="replace")).digest()[:_DIGEST_BYTES] for text in identities)

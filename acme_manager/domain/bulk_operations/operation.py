@@ -22,6 +22,7 @@ from acme_manager.common.portable.labels import split_labels
 from acme_manager.domain.access.patterns import NamePatternMatcher, validate_pattern_complexity
 from acme_manager.domain.bulk_operations.confirmed_selection import ConfirmedSelection
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import (
     find_previous_serials_in_use,
     get_metadata_for_serial,
@@ -246,7 +247,7 @@ class BulkOperation:
 
     def should_skip_key_type_change(self, certificate: Certificate) -> bool:
         """Return True if a certificate can't get the new key type, because its host or ACME client creates the key."""
-        has_external_key = bool(certificate.csr or certificate.acme_account)
+        has_external_key = not certificate.is_key_on_server
         return bool(self.new_key_type) and has_external_key and self.reason is not RevocationReason.keyCompromise
 
     def should_skip_imported(self, certificate: Certificate) -> bool:
@@ -254,7 +255,7 @@ class BulkOperation:
 
         A move switches imported certificates to automatic renewal, but only if their issuer is selected explicitly.
         """
-        if not certificate.imported:
+        if certificate.renewer is not Renewer.PERSON:
             return False
         if self.kind is BulkOperationKind.MOVE:
             return certificate.issuer not in self.selector.issuers
@@ -280,7 +281,10 @@ class BulkOperation:
 
         Only serial numbers that the selector lists count. Renewal information (ARI) asks the client to renew them.
         """
-        if self.kind not in {BulkOperationKind.REPLACE, BulkOperationKind.RENEW} or not certificate.acme_account:
+        if (
+            self.kind not in {BulkOperationKind.REPLACE, BulkOperationKind.RENEW}
+            or certificate.renewer is not Renewer.CLIENT
+        ):
             return frozenset()
         return self._filter_pending_serials(certificate, find_previous_serials_in_use(certificate, now))
 
@@ -368,11 +372,13 @@ def compute_bulk_requirements(
         if operation.kind is not BulkOperationKind.REVOKE
         and (operation.state is BulkOperationState.RUNNING or _awaits_import_after_leak(operation, certificate))
     ]
-    awaiting_key = next((operation for operation in pending if operation.requires_new_keys and certificate.csr), None)
+    awaiting_key = next(
+        (operation for operation in pending if operation.requires_new_keys and not certificate.is_key_on_server), None
+    )
     revoking = next((operation for operation in pending if operation.kind is BulkOperationKind.REVOKE), None)
     holding = revoking or awaiting_key
     hold_reason = ""
-    if revoking is not None and certificate.imported:
+    if revoking is not None and certificate.renewer is Renewer.PERSON:
         hold_reason = f"bulk operation {revoking.id} waits until a person has revoked and deleted this certificate"
     elif revoking is not None:
         hold_reason = f"bulk operation {revoking.id} will revoke this certificate"
@@ -410,7 +416,7 @@ def compute_bulk_requirements(
 def _awaits_import_after_leak(operation: BulkOperation, certificate: Certificate) -> bool:
     """Return True if a person has to replace a compromised key. A pause stops orders, but not that reminder."""
     return (
-        certificate.imported
+        certificate.renewer is Renewer.PERSON
         and operation.kind is BulkOperationKind.REPLACE
         and operation.reason is RevocationReason.keyCompromise
     )

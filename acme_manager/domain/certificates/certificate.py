@@ -18,6 +18,7 @@ import attrs
 import msgspec
 from msgspec.structs import fields, force_setattr, replace
 
+from acme_manager.domain.certificates.custody import CertificateAction, KeyHolder, Renewer, is_action_permitted
 from acme_manager.domain.certificates.names import (
     Identifier,
     clean_pasted_name,
@@ -55,7 +56,7 @@ def server_certificate_name(host: str) -> str:
 def is_server_certificate(certificate: Certificate) -> bool:
     """Return whether a certificate is one of this server's own."""
     has_reserved_name = certificate.name in {API_CERTIFICATE_NAME, server_certificate_name(certificate.domain)}
-    return certificate.owner == SERVER_OWNER and has_reserved_name and not certificate.acme_account
+    return certificate.owner == SERVER_OWNER and has_reserved_name and certificate.renewer is not Renewer.CLIENT
 
 
 _FREE_TEXT_FIELDS = ("csr", "labels", "profile", "key_type")  # the first release accepted any text in these
@@ -191,6 +192,34 @@ class Certificate(
     def csr(self) -> str:
         """The CSR that the host sent, as base64-encoded PEM. Empty if the server created the key."""
         return "" if self.quoted_csr is msgspec.UNSET else msgspec.json.decode(self.quoted_csr, type=str)
+
+    @property
+    def renewer(self) -> Renewer:
+        """Who obtains the next version."""
+        if self.acme_account:
+            return Renewer.CLIENT
+        return Renewer.PERSON if self.imported else Renewer.SERVER
+
+    @property
+    def key_holder(self) -> KeyHolder:
+        """Who has the private key."""
+        if self.renewer is Renewer.CLIENT:
+            return KeyHolder.CLIENT
+        return KeyHolder.SERVER if self.quoted_csr is msgspec.UNSET else KeyHolder.HOST
+
+    @property
+    def is_key_on_server(self) -> bool:
+        """Whether the server is the key holder."""
+        return self.key_holder is KeyHolder.SERVER
+
+    @property
+    def has_supplied_key(self) -> bool:
+        """Whether the key may have been generated elsewhere, because it came with a CSR or an import."""
+        return self.imported or self.quoted_csr is not msgspec.UNSET
+
+    def permits(self, action: CertificateAction) -> bool:
+        """Return True if the renewer and the key holder permit an action. The caller's rights are a separate check."""
+        return is_action_permitted(action, self.renewer, self.key_holder)
 
     @property
     def actual_issuer(self) -> str:

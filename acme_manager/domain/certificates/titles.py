@@ -6,6 +6,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import domain_to_unicode
 
 FLASH_PARAMETER = "said"  # the query parameter with the key of a flash message
@@ -32,7 +33,7 @@ def _choose_title_and_subtitle(certificate: Certificate | CertificateId) -> tupl
     if (
         isinstance(certificate, Certificate)
         and domain
-        and (certificate.acme_account or is_server_certificate(certificate))
+        and (certificate.renewer is Renewer.CLIENT or is_server_certificate(certificate))
     ):
         return domain, certificate.name
     return (certificate.name, domain) if certificate.name else (domain, "")

@@ -9,6 +9,7 @@ import msgspec
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
@@ -141,7 +142,8 @@ def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProbl
     record = served.record
     if record is None or served.is_current:
         return
-    if record.acme_account and served.serial in find_previous_serials_in_use(record, to_unix_milliseconds(now)):
+    has_client = record.renewer is Renewer.CLIENT
+    if has_client and served.serial in find_previous_serials_in_use(record, to_unix_milliseconds(now)):
         return  # several ACME clients can share a record, and each client renews its own certificate
     expiry = served.verdict.not_after
     issued_at = from_unix_milliseconds(record.issued_at)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import shlex
 
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
+from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 
 
 def is_shareable(certificate: Certificate) -> bool:
     """Return True if the server has the certificate's private key, and may send the key to hosts."""
-    return not (certificate.csr or certificate.acme_account or certificate.owner == SERVER_OWNER)
+    return certificate.permits(CertificateAction.SHARE) and certificate.owner != SERVER_OWNER
 
 
 def explain_unshareable(certificate: Certificate) -> str:
@@ -23,13 +24,13 @@ def explain_unshareable(certificate: Certificate) -> str:
         )
     reason = "the server does not have this certificate's private key, so no other host can install the certificate"
     owner = shlex.quote(certificate.owner)
-    if certificate.acme_account:
+    if certificate.renewer is Renewer.CLIENT:
         names = shlex.join(name.value for name in certificate.identifiers)
         return (
             f"{reason}. An ACME client keeps the key. Request a separate certificate with `acme-manager certificate "
             f"request {names} --owner {owner} --issuer {shlex.quote(certificate.issuer)} --name NEW_NAME`"
         )
-    if certificate.imported:
+    if certificate.renewer is Renewer.PERSON:
         return (
             f"{reason}. Import the certificate with its chain and key under another name, with `acme-manager "
             f"certificate import FULLCHAIN_FILE KEY_FILE --owner {owner} --name NEW_NAME`"

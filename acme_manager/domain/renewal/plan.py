@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.renewal.calendar import RenewalCalendar
 from acme_manager.domain.times import format_go_time, format_utc_time, from_unix_milliseconds, parse_go_time
@@ -423,7 +424,7 @@ def compute_renewal_date(certificate: Certificate, default_window: str) -> str:
     `default_window` is used if the record has no `renewal_days`. The date is based on the same lifetime as
     `plan_renewal`, so that both agree.
     """
-    if certificate.imported:
+    if certificate.renewer is Renewer.PERSON:
         plan = plan_manual_renewal(certificate)
         return format_go_time(plan.due) if plan else ""
     validity = get_validity_period(certificate)
@@ -517,7 +518,7 @@ def _apply_ari_window(
     if suggested <= latest:
         # A renewal is overdue only after its window, and acme2certifier's windows last until the certificate expires.
         end = min(ari.end, max(latest, validity.calendar_deadline))
-        if certificate.acme_account:  # the client gets this window, and may pick its last moment
+        if certificate.renewer is Renewer.CLIENT:  # the client gets this window, and may pick its last moment
             end = min(end, latest)
         return RenewalPlan(due=suggested, code="ari", reason=reason, start=ari.start, end=end)
     return replace(

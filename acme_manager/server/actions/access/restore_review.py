@@ -15,5 +15,5 @@ async def complete_restore_review(viewer: Viewer) -> None:
     current_request().set_audit_detail(format_truncated_name_list(certificate.key for certificate in released))
     # An agent learns from its certificate's failure that it has to generate a new key, so that failure stays.
     services.certificates.actions.retry_failed_renewals(
-        certificate.id for certificate in released if not certificate.csr
+        certificate.id for certificate in released if certificate.is_key_on_server
     )

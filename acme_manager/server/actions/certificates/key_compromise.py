@@ -10,6 +10,7 @@ from typing import Literal
 from acme_manager.common.errors import CertificateNotFound, Conflict, InvalidRequest
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.request_bodies import RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
@@ -36,9 +37,9 @@ def parse_permanent_revocation_reason(text: str) -> RevocationReason:
 
 def determine_who_generates_key(certificate: Certificate) -> Literal["server", "host", "acme_client"]:
     """Return who generates the key of a certificate."""
-    if certificate.acme_account:
+    if certificate.key_holder is KeyHolder.CLIENT:
         return "acme_client"
-    return "host" if certificate.csr else "server"
+    return "host" if certificate.key_holder is KeyHolder.HOST else "server"
 
 
 async def start_key_replacement(

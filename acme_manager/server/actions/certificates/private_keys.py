@@ -44,7 +44,7 @@ def _explain_refusal(viewer: Viewer, owner: str) -> str:
 
 def explain_unavailable_key(viewer: Viewer, certificate: Certificate) -> str:
     """Return why the viewer can't download a certificate's private key, or an empty string if the viewer can."""
-    return _KEY_IS_ON_HOST if certificate.csr else _explain_refusal(viewer, certificate.owner)
+    return _explain_refusal(viewer, certificate.owner) if certificate.is_key_on_server else _KEY_IS_ON_HOST
 
 
 def require_private_key_access(viewer: Viewer, owner: str) -> None:

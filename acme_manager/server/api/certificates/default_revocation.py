@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
     is_server_certificate,
 )
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.server.http_server.requests.bodies import read_sent_field_names
 from acme_manager.server.http_server.requests.query import list_sent_parameters
 from acme_manager.server.http_server.requests.request import current_request, current_services
@@ -82,7 +83,7 @@ def _applies_to_caller() -> bool:
 def _applies_to_certificate(certificate: Certificate) -> bool:
     """Return False for a certificate that the server can't revoke, or whose holder does not use the API."""
     is_imported = current_services().issuers.is_manual(certificate.actual_issuer)
-    return not (is_imported or certificate.acme_account or is_server_certificate(certificate))
+    return not (is_imported or certificate.renewer is Renewer.CLIENT or is_server_certificate(certificate))
 
 
 def _reject_misplaced_revoke(sent_fields: frozenset[str]) -> None:

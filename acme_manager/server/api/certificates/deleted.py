@@ -19,7 +19,7 @@ from acme_manager.server.api.certificates.ownership import parse_optional_owner
 from acme_manager.server.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.server.http_server.requests.query import SearchParameter, parse_query
 from acme_manager.server.http_server.responses.paging import PageQuery, Pager
-from acme_manager.server.services.certificates.deleted_list import DeletedCertificate, KeyHolder
+from acme_manager.server.services.certificates.deleted_list import DeletedCertificate, DeletedKeyHolder
 
 routes = Blueprint("deleted_certificates", __name__, url_prefix="/api/v1/certificates/deleted")
 
@@ -61,7 +61,7 @@ class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     restorable: bool
     restorable_until: str
     not_restorable_reason: str
-    key_holder: KeyHolder
+    key_holder: DeletedKeyHolder
 
 
 @routes.get("")

@@ -210,6 +210,6 @@ def _convert_csr(pending: PendingCsr) -> CsrResponse:
         **msgspec.structs.asdict(build_certificate_reference(pending.certificate)),
         names=[name.value for name in pending.certificate.identifiers],
         csr=pending.csr,
-        key_source="host" if pending.certificate.csr else "server",
+        key_source="server" if pending.certificate.is_key_on_server else "host",
         created_at=format_unix_milliseconds(pending.created_at),
     )

@@ -32,6 +32,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     stored_certificate_to_json,
 )
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
 from acme_manager.domain.request_bodies import (
@@ -588,7 +589,7 @@ def _reject_pruning_of_imported_certificate(certificate: Certificate) -> None:
     request = current_request()
     program_and_version = request.headers.get("User-Agent", "").partition("+")[0]
     is_pruning = program_and_version == "acme-manager/0.1.0" and "If-Match" in request.headers
-    if is_pruning and certificate.imported:
+    if is_pruning and certificate.renewer is Renewer.PERSON:
         raise Conflict(f"{certificate.key} is imported, so 'apply --prune' must not delete it: upgrade acme-manager")
 
 

@@ -548,7 +548,7 @@ def _build_certificate_summary(entry: CatalogueEntry, health: Health, *, is_admi
         message=condition.sentence,
         remedy=condition.render_advice(is_admin=is_admin),
         key_type=entry.key_type,
-        key_source="host" if certificate.csr else "server",
+        key_source="server" if certificate.is_key_on_server else "host",
         serial=certificate.serial,
         fingerprint=certificate.fingerprint,
         sha256=certificate.leaf_sha256,

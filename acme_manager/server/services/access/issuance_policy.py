@@ -31,6 +31,7 @@ from acme_manager.domain.access.restrictions import (
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACTOR
@@ -97,7 +98,7 @@ class CertificateAuthorizer:
         reject_installed_certificate(caller, requested.key)
         check_token_restrictions(caller, requested.issuer, requested.identifiers)
         existing = self.deps.state.certificates.get(requested.id.key)
-        if existing and (requested.csr or requested.acme_account) and _certifies_another_key(requested, existing):
+        if existing and not requested.is_key_on_server and _certifies_another_key(requested, existing):
             self.takeover.check_new_key(caller, existing)
         issuer, added = self._find_added_names(requested, existing)
         if added or move_to:
@@ -310,7 +311,7 @@ class CertificateAuthorizer:
 
     def _is_renewal_with_new_account(self, requested: Certificate) -> bool:
         """Return True if an ACME client orders names that its owner holds, as it does after losing its account."""
-        if not requested.acme_account:
+        if requested.renewer is not Renewer.CLIENT:
             return False
         names = [identifier.value for identifier in requested.identifiers]
         return not self._filter_out_held_names(requested.owner, requested.issuer, names)

@@ -11,6 +11,7 @@ from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
@@ -89,7 +90,7 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
         detail=_describe_problem_group(group, reader),
         page=_build_page_url(group),
         runbook_key=group.condition.runbook_key,
-        supersedes=build_reminder_key(group.first) if group.first.about.imported else "",
+        supersedes=build_reminder_key(group.first) if group.first.about.renewer is Renewer.PERSON else "",
     )
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
 from acme_manager.domain.alerts.problem import Blockage, Fix, FixStep, Problem
 from acme_manager.domain.alerts.visibility import Subject
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import (
     REQUESTED_RENEWAL_REASON_PREFIX,
@@ -160,7 +161,7 @@ def _needs_another_issuer(condition: CertificateCondition, issuer: str, unavaila
 def _needs_new_csr(case: CertificateCase) -> bool:
     """Return True if a renewal would send the CSR of a compromised key again."""
     is_compromised = case.condition.code is ConditionCode.KEY_DISCLOSED or bool(case.about.revoked_at)
-    return is_compromised and bool(case.about.csr)
+    return is_compromised and not case.about.is_key_on_server
 
 
 def _iter_steps(case: CertificateCase, *, is_repeatable: bool) -> Iterator[FixStep]:
@@ -177,7 +178,7 @@ def _iter_certificate_steps(case: CertificateCase, *, is_repeatable: bool) -> It
     has_failed_request = condition.code is ConditionCode.REQUEST_FAILED
     if condition.code is ConditionCode.KEY_DISCLOSED and not condition.error:
         yield FixStep.REPLACE_KEY
-    if case.about.imported and condition.code in _IMPORT_CODES:
+    if case.about.renewer is Renewer.PERSON and condition.code in _IMPORT_CODES:
         yield FixStep.IMPORT
     if has_failed_request and is_repeatable:
         yield FixStep.REPEAT

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.endpoints.status import EndpointStatus
@@ -56,7 +57,7 @@ def list_certificate_problem_keys(case: CertificateCase) -> Sequence[str]:
 def build_certificate_notification_key(case: CertificateCase) -> str:
     """Return a key for each CA, or zone at a CA. Each imported certificate has its own key, for its own reminder."""
     kind = _get_problem_kind(case.condition)
-    if case.about.imported:
+    if case.about.renewer is Renewer.PERSON:
         if kind == ConditionCode.MANUAL_RENEWAL:
             return build_reminder_key(case)
         return f"certificates {kind} {case.issuer} {case.about.key}"

@@ -11,6 +11,7 @@ import msgspec
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import HOST_CONDITION_CODES, CertificateCondition, ConditionCode
@@ -72,7 +73,7 @@ class CertificateCase(msgspec.Struct, frozen=True, kw_only=True):
         """The grouping key of the cause. An issuer's refusals are distinguished by their error messages."""
         condition = self.condition
         issuer = self.issuer
-        if self.about.imported:  # the advice has the certificate's own renewal note
+        if self.about.renewer is Renewer.PERSON:  # the advice has the certificate's own renewal note
             return condition.code, self.id.key
         if condition.code in URGENT_REPLACEMENT_CODES and condition.cause:  # apart from ordinary failures
             return condition.code, condition.cause, issuer

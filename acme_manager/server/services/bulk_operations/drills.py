@@ -22,6 +22,7 @@ from acme_manager.domain.bulk_operations.operation import (
     DrillResult,
 )
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
@@ -135,7 +136,7 @@ class ReplacementDrills:
             return BulkOperationFailure(key=key, cause="not_seen", error=f"{owner}: {reason}")
         if renewal.error:
             return BulkOperationFailure(key=key, cause=renewal.cause, error=f"{owner}: {renewal.error}")
-        if certificate.acme_account:
+        if certificate.renewer is Renewer.CLIENT:
             client = certificate.acme_client or "the ACME client"
             return BulkOperationFailure(
                 key=key, cause="client", error=f"{owner}: {client} has not renewed the certificate"

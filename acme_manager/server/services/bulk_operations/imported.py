@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationFailure, BulkOperationKind
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.state.state import ClusterState
 
@@ -28,7 +29,7 @@ async def list_manual_steps(state: ClusterState, operation: BulkOperation) -> Se
     return [
         describe_manual_step(operation, certificate)
         async for certificate in state.certificates.iter_records_cooperatively()
-        if certificate.imported
+        if certificate.renewer is Renewer.PERSON
         and (operation.kind is not BulkOperationKind.MOVE or operation.should_skip_imported(certificate))
         and operation.selector.matches(certificate, state.get_renewal_state(certificate), operation.started_at)
     ]

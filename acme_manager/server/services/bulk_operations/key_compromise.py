@@ -84,7 +84,7 @@ class KeyCompromiseActions:
             return running
         if enforce_limits:
             self._check_key_replacement_limits(draft)
-        with_host_keys = [certificate for certificate in certificates if certificate.csr]
+        with_host_keys = [certificate for certificate in certificates if not certificate.is_key_on_server]
         if (
             with_host_keys
             and reason is not RevocationReason.keyCompromise

@@ -31,6 +31,7 @@ from acme_manager.domain.bulk_operations.operation import (
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.custody import KeyHolder, Renewer
 from acme_manager.domain.certificates.names import Identifier, guess_dns_zone
 from acme_manager.domain.limits import ca_budget as budget
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
@@ -143,9 +144,9 @@ class BulkOperationPreviewer:
             owners[certificate.owner] += 1
             if certificate.csr:
                 host_keys += 1
-            if certificate.acme_account:
+            if certificate.key_holder is KeyHolder.CLIENT:
                 clients += 1
-            elif certificate.csr:
+            elif certificate.key_holder is KeyHolder.HOST:
                 host_keys_without_client += 1
             if operation.new_key_type and self.is_in_agent_config(certificate):
                 keys_in_agent_config.append(certificate.key)
@@ -391,13 +392,14 @@ class BulkOperationPreviewer:
 
 def _build_key_type_failure(certificate: Certificate) -> BulkOperationFailure:
     message = "the host generates the key: set 'key_type' in its agent's configuration, or submit a new CSR"
-    if certificate.acme_account:  # with another key type, it orders a separate certificate (acme_server/lineage.py)
+    # With another key type, a client orders a separate certificate (acme_server/lineage.py).
+    if certificate.renewer is Renewer.CLIENT:
         client = certificate.acme_client or "the ACME client"
         message = (
             f"{client} generates the key: set the key type in that client, then delete any leftover old certificate"
         )
     return BulkOperationFailure(
-        key=certificate.key, cause="client_key" if certificate.acme_account else "host_key", error=message
+        key=certificate.key, cause="client_key" if certificate.renewer is Renewer.CLIENT else "host_key", error=message
     )
 
 

@@ -24,6 +24,7 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationState,
 )
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import KeyHolder, Renewer
 from acme_manager.domain.certificates.issued import iter_previous_certificates, list_current_and_previous_serials
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import RenewalState
@@ -184,12 +185,14 @@ class BulkProgressTracker:
     def _classify_pending(self, key: str, certificate: Certificate, renewal: RenewalState) -> None:
         operation = self.operation
         self.left.add(key)
-        if certificate.imported and operation.kind is not BulkOperationKind.MOVE:
+        if certificate.renewer is Renewer.PERSON and operation.kind is not BulkOperationKind.MOVE:
             self._waiting_for_person.add(key)
             return
         if renewal.error:
             self._failed.add(key)
-        needs_host = certificate.acme_account or (operation.requires_new_keys and certificate.csr)
+        needs_host = certificate.renewer is Renewer.CLIENT or (
+            operation.requires_new_keys and certificate.key_holder is KeyHolder.HOST
+        )
         if needs_host and operation.kind is not BulkOperationKind.REVOKE:
             self._waiting_for_host.add(key)
         if operation.kind is BulkOperationKind.REVOKE:
@@ -279,9 +282,7 @@ class BulkProgressTracker:
             return ()
         certificates = filter(None, map(state.certificates.get, self.left))
         owners_by_key = {
-            certificate.key: certificate.owner
-            for certificate in certificates
-            if not (certificate.csr or certificate.acme_account)
+            certificate.key: certificate.owner for certificate in certificates if certificate.is_key_on_server
         }
         owners = set(owners_by_key.values())
         readers = list[Token]()
@@ -303,7 +304,7 @@ class BulkProgressTracker:
         earlier = dict[str, str]()
         for certificate in filter(None, map(self._state.certificates.get, self.left)):
             # Revoking a certificate also revokes its predecessors, unless an ACME client may use them.
-            if operation.revokes and not certificate.acme_account:
+            if operation.revokes and certificate.renewer is not Renewer.CLIENT:
                 missing.difference_update(list_current_and_previous_serials(certificate))
             missing -= (
                 {normalize_serial(certificate.serial)}

@@ -20,6 +20,7 @@ from acme_manager.common.util.paging import KeyedRow, is_after
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.certificate_status import (
     evaluate_certificate_status,
@@ -282,8 +283,8 @@ class CatalogueRowCache:
             issuer=requirements.move_to or certificate.next_issuer,
             blocker=None if is_paused else self.renewability.find_blocker(certificate),
             is_paused=is_paused,
-            has_acme_client=bool(certificate.acme_account),
-            is_renewed_manually=certificate.imported and not requirements.move_to,
+            has_acme_client=certificate.renewer is Renewer.CLIENT,
+            is_renewed_manually=certificate.renewer is Renewer.PERSON and not requirements.move_to,
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
             hold_reason=requirements.hold_reason,
@@ -293,7 +294,7 @@ class CatalogueRowCache:
             awaits_key_replacement=self.state.bulk_revocation_reason_for(certificate) is RevocationReason.keyCompromise,
             has_revoked_serial=self.state.serials.look_up(certificate).is_revoked,
             disclosed=self.state.is_key_disclosed(certificate),
-            host_key=bool(certificate.csr),
+            host_key=not certificate.is_key_on_server,
             hosts=hosts,
             predecessor_end=deployments.earliest_predecessor_expiry if has_outdated_hosts else None,
             hosts_with_revoked=deployments.hosts_with_revoked if has_outdated_hosts else (),

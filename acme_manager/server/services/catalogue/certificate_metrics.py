@@ -30,6 +30,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import EXPIRY_NOTICE, NEVER_EXPIRES, Token
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.health.health import HealthTotals
 from acme_manager.domain.renewal.plan import (
@@ -516,7 +517,7 @@ def _collect_certificate_series(
                 int(unix_now >= row.overdue_at),
             )
             for row in rows
-            if row.overdue_at is not None and row.certificate.acme_account
+            if row.overdue_at is not None and row.certificate.renewer is Renewer.CLIENT
         ),
     )
     yield (
@@ -540,7 +541,7 @@ def _build_metrics_row(
     current_renewal = renewal.for_fingerprint(certificate.fingerprint)
     planned = _compute_original_renewal_plan(certificate, current_renewal, policy, now)
     late = ConditionInputs(
-        validity=get_validity_period(certificate), plan=planned, has_acme_client=bool(certificate.acme_account)
+        validity=get_validity_period(certificate), plan=planned, has_acme_client=certificate.renewer is Renewer.CLIENT
     ).overdue_at
     return _CertificateMetricsRow(
         certificate=certificate,

@@ -20,6 +20,7 @@ from acme_manager.domain.alerts.forecast import NEVER, CertificateRenewalCycle
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, FieldUsage, list_fields_with_usage
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.certificate_status import DeploymentState
@@ -257,7 +258,7 @@ def classify_automation(row: CatalogueRow) -> str:
     """Return the last stage that a certificate reaches automatically, a key of AUTOMATION_LEVELS."""
     if row.has_problem:
         return "wrong"
-    if row.certificate.imported:
+    if row.certificate.renewer is Renewer.PERSON:
         return "manual"
     if row.deployment is DeploymentState.NOT_REPORTED:  # an endpoint check does not show who has installed it
         return "renewed"
@@ -271,7 +272,7 @@ FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {
     "challenge": attrgetter("challenge"),
     "profile": attrgetter("certificate.profile"),
     "issued_by": attrgetter("certificate.actual_issuer"),
-    "key": lambda row: "host" if row.certificate.csr else "server",  # where the key was generated
+    "key": lambda row: "server" if row.certificate.is_key_on_server else "host",  # where the key was generated
     "client": attrgetter("certificate.acme_client"),
     "lifetime": classify_lifetime,
     "deployment": attrgetter("deployment"),
@@ -317,7 +318,9 @@ WEAKNESSES: Mapping[str, WeaknessRule] = {
     "old_key": WeaknessRule(
         "Host keys reused for about two years or longer",
         lambda rows, unix_now: [
-            row for row in rows if row.certificate.csr and _estimate_key_age_days(row, unix_now) >= _OLD_KEY_AGE_DAYS
+            row
+            for row in rows
+            if not row.certificate.is_key_on_server and _estimate_key_age_days(row, unix_now) >= _OLD_KEY_AGE_DAYS
         ],
     ),
     "no_expiry": WeaknessRule(

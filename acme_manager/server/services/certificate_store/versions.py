@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.certificate import (
     list_unknown_secret_fields,
     stored_certificate_from_json,
 )
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.issued import parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import (
@@ -137,7 +138,7 @@ class RevokedSerials(RevocationLookup):
     def record_revocation(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""
         cert_info = parse_leaf_certificate(stored.cert)
-        serials = self._client_serials if stored.certificate.acme_account else self._serials
+        serials = self._client_serials if stored.certificate.renewer is Renewer.CLIENT else self._serials
         serials.put(f"{cert_info.serial}/{stored.certificate.actual_issuer}", to_unix_milliseconds(cert_info.not_after))
         authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
         self._shared.put(f"{AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode())
@@ -324,7 +325,7 @@ def serials_in_use_by_acme_clients(versions: Sequence[LoadedVersion]) -> set[str
     return {
         info.serial
         for info, certificate in readable
-        if info.valid and certificate.acme_account and info.serial not in replaced
+        if info.valid and certificate.renewer is Renewer.CLIENT and info.serial not in replaced
     }
 
 

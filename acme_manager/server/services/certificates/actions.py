@@ -41,6 +41,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     is_server_certificate,
 )
+from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.certificates.labels import apply_label_changes
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REQUEST_REASON, REQUESTED_RENEWAL_REASON_PREFIX
@@ -385,7 +386,7 @@ class CertificateService(CertificateReader):
             reason = "some nodes run an older release: upgrade all nodes first"
         elif is_server_certificate(current):
             reason = "the server's configuration sets its issuer: change the configuration instead"
-        elif current.imported:
+        elif not current.permits(CertificateAction.MOVE):
             reason = "it is imported: switch to automatic renewal instead ('acme-manager certificate automate')"
         elif self._deps.issuers.is_manual(issuer):
             reason = "that issuer is not a CA: import the next version instead"
@@ -504,7 +505,7 @@ class CertificateService(CertificateReader):
                 "is replacing. An agent generates the new key at its next run"
             )
             raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
-        if current.csr and current.revoked_at:
+        if not current.is_key_on_server and current.revoked_at:
             message = (
                 "the certificate can't be renewed with its current key, because it was revoked and the key may be "
                 "compromised. An agent generates a new key at its next run"
@@ -560,7 +561,11 @@ class CertificateService(CertificateReader):
         """
         previous = self._state.certificates.get(requested.key)
         self._restore_reviews.reject_held_names(caller, requested, previous)
-        if previous is not None and not requested.acme_account and self._state.is_scheduled_for_revocation(previous):
+        if (
+            previous is not None
+            and requested.renewer is not Renewer.CLIENT
+            and self._state.is_scheduled_for_revocation(previous)
+        ):
             raise Conflict(
                 f"{shorten_id(previous.key)} can't be reissued, because "
                 f"{self._state.bulk_requirements_for(previous).hold_reason}: request a new certificate after the "
@@ -783,7 +788,7 @@ def _check_version(current: Certificate, requested: Certificate, versions: Conta
 
 def _reject_acme_client_certificate(certificate: Certificate) -> None:
     """Raise InvalidRequest for the certificate of an ACME client, which would never fetch the replacement."""
-    if certificate.acme_account:
+    if not certificate.permits(CertificateAction.REISSUE):
         raise InvalidRequest(
             "this certificate is managed by an ACME client, which holds its private key: renew or change the "
             "certificate with that client",
@@ -794,10 +799,11 @@ def _reject_acme_client_certificate(certificate: Certificate) -> None:
 def _reject_unpausable_certificate(certificate: Certificate) -> None:
     if is_server_certificate(certificate):
         raise InvalidRequest("the server's own certificate is always renewed, because clients need it to connect")
-    if certificate.imported:
+    if certificate.permits(CertificateAction.PAUSE):
+        return
+    if certificate.renewer is Renewer.PERSON:
         raise InvalidRequest("an imported certificate has no automatic renewal: to stop a reminder, silence its alert")
-    if certificate.acme_account:
-        raise InvalidRequest("an ACME client renews this certificate: pause or resume the renewal in that client")
+    raise InvalidRequest("an ACME client renews this certificate: pause or resume the renewal in that client")
 
 
 def _choose_revocation_reason(

@@ -52,6 +52,7 @@ from acme_manager.domain.certificates.cleanup import (
     find_serials_used_by_acme_clients,
     plan_version_cleanup,
 )
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import parse_go_time, to_unix_milliseconds
@@ -474,8 +475,8 @@ class CleanupScanner:
             issuer=certificate.actual_issuer,
             not_before=cert_info.not_before,
             not_after=cert_info.not_after,
-            renewal=None if certificate.acme_account else renewal,  # its client decides when
-            has_acme_client=bool(certificate.acme_account),
+            renewal=None if certificate.renewer is Renewer.CLIENT else renewal,  # its client decides when
+            has_acme_client=certificate.renewer is Renewer.CLIENT,
             replaces=certificate.acme_replaces,
             renewal_paused=certificate.renewal_paused,
             keeps_key=certificate.reuse_key and bool(stored.private_key),

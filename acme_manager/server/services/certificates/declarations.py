@@ -40,6 +40,7 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean, normalize_confusable_name
+from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
@@ -368,12 +369,12 @@ class DeclarationChecker:
             result.id = requested.key
             return requested
         result.exists = True
-        if current.imported:
+        if current.renewer is Renewer.PERSON:
             raise Conflict(
                 f"the certificate {current.key} is imported, and a file can declare only certificates that renew "
                 "automatically. Give the declared certificate a different 'name', or switch to automatic renewal first"
             )
-        if current.csr or current.acme_account:
+        if not current.permits(CertificateAction.DECLARE):
             raise Conflict(
                 f"the certificate {current.key} exists, and an agent, an ACME client or a script has its key. Give "
                 "the declared certificate a different 'name', or delete the existing certificate first"
@@ -417,7 +418,7 @@ class DeclarationChecker:
             return None
         source_id = self._certificates.resolve_id(CertificateId.from_key(moved_from))
         source = self._find_visible_certificate(source_id.key)
-        if source is not None and current is not None and (source.csr or source.acme_account):
+        if source is not None and current is not None and not source.permits(CertificateAction.RENAME):
             return None
         if self.token is not None and (source is not None or current is None):  # the source may be hidden
             raise InvalidRequest(

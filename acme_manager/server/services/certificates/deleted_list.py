@@ -46,7 +46,7 @@ _MAX_RESTORABILITY_CHECKS = 100
 _LIST_TIMEOUT_SECONDS = 20.0
 _REVOKED_OBSTACLE = "The certificate was revoked."
 
-KeyHolder = Literal["server", "requester", ""]
+DeletedKeyHolder = Literal["server", "requester", ""]
 
 
 class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,11 +70,11 @@ class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
         return [self.id.domain] if self.id.domain else []
 
     @property
-    def key_holder(self) -> KeyHolder:
+    def key_holder(self) -> DeletedKeyHolder:
         """Who has the private key. Empty if that is unknown, or if the certificate can't be restored."""
         if self.certificate is None or self.obstacle:
             return ""
-        return "requester" if self.certificate.csr else "server"
+        return "server" if self.certificate.is_key_on_server else "requester"
 
 
 class _DeletedSecret(msgspec.Struct, frozen=True, kw_only=True):

@@ -48,7 +48,7 @@ class LeakedKeyTracker:
         with_supplied_keys = [
             certificate
             async for certificate in self.deps.state.certificates.iter_records_cooperatively()
-            if certificate.imported or certificate.quoted_csr
+            if certificate.has_supplied_key
         ]
         async for certificate in CooperativeIterator(with_supplied_keys):
             await self.record_imported_key_if_leaked(certificate)

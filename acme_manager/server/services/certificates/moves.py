@@ -20,6 +20,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier
 from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
 from acme_manager.domain.certificates.issued import detach_from_storage_path
@@ -93,7 +94,7 @@ class CertificateMoves:
         if moved.key == current.key:
             raise InvalidRequest(f"the certificate already has the ID {moved.key}: choose another name or owner")
         _reject_server_certificate(current, moved)
-        if current.csr or current.acme_account:
+        if not current.permits(CertificateAction.RENAME):
             raise InvalidRequest(
                 f"the certificate {current.key} can't be renamed, because an agent, an ACME client or a script has its "
                 "key and would request it again. Change the name in the configuration of that program"
@@ -179,7 +180,7 @@ class CertificateMoves:
 
     def _check_no_client_blocks_transfer(self, certificate: Certificate, new_owner: str) -> None:
         """Raise InvalidRequest if an agent or ACME client would order the certificate again for the old owner."""
-        if certificate.acme_account:
+        if not certificate.permits(CertificateAction.TRANSFER):
             raise InvalidRequest(
                 "an ACME client renews this certificate, so it can't be transferred. Register that client again with "
                 f"EAB credentials of '{new_owner}' (/ui/manual/deployment/acme-server.html), order a new certificate, "
@@ -195,7 +196,7 @@ class CertificateMoves:
 
     def is_transfer_blocked(self, certificate: Certificate) -> bool:
         """Return True if an agent or an ACME client prevents a transfer to any other owner."""
-        return bool(certificate.acme_account or self._find_online_host(certificate))
+        return not certificate.permits(CertificateAction.TRANSFER) or bool(self._find_online_host(certificate))
 
     def _find_online_host(self, certificate: Certificate) -> str:
         for host, installed in self.reports.list_holdings(certificate):
@@ -205,7 +206,7 @@ class CertificateMoves:
 
     async def _reject_pending_csr(self, certificate: Certificate) -> None:
         """Raise Conflict if an import under the new ID would not find the key of a pending CSR."""
-        if not certificate.imported:
+        if certificate.renewer is not Renewer.PERSON:
             return
         pending = await self.certificates.manual_orders.csrs.get(certificate.id)
         if pending is not None:

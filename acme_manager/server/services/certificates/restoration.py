@@ -23,6 +23,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     is_server_certificate,
 )
+from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
@@ -180,7 +181,7 @@ class RestorationService:
     def _check_new_name(self, caller: Token, original: Certificate, restored: Certificate) -> None:
         """Raise InvalidRequest unless a deleted certificate can get another name."""
         reason = ""
-        if original.acme_account:
+        if not original.permits(CertificateAction.RESTORE_UNDER_NEW_NAME):
             reason = "its ACME client would not renew the certificate under another name"
         elif is_server_certificate(original) or is_server_certificate(restored):
             reason = "the names of the server's own certificates are fixed"

@@ -26,7 +26,7 @@ class TakeoverGuard:
         if self.deps.state.tokens.get(caller.id) is None:
             return
         own_hosts = self._list_hosts(caller)
-        if current.csr and not self._has_other_requester(current, own_hosts):
+        if not current.is_key_on_server and not self._has_other_requester(current, own_hosts):
             return
         installers = self._list_installers(current, caller) | self._list_hosts_without_request(current)
         if len(own_hosts) == 1:  # of several hosts with one token, any can be the sender
@@ -38,7 +38,7 @@ class TakeoverGuard:
         own_hosts = self._list_hosts(caller)
         if not own_hosts:
             return
-        is_requester = bool(current.csr) and not self._has_other_requester(current, own_hosts)
+        is_requester = not current.is_key_on_server and not self._has_other_requester(current, own_hosts)
         if is_requester and is_key_compromised:
             return
         installers = self._list_installers(current, caller)

@@ -101,13 +101,13 @@ class SideEffectFinder:
         certificates = self.deps.state.certificates
         selected_ids = {certificate.key async for certificate in CooperativeIterator(selected)}
         key_types = {certificate.encryption for certificate in selected}
-        has_supplied_key = any(certificate.csr or certificate.imported for certificate in selected)
+        has_supplied_key = any(certificate.has_supplied_key for certificate in selected)
         reuses_key = any(certificate.reuse_key for certificate in selected)
         others = [
             other
             async for other in certificates.iter_records_cooperatively()
             if other.encryption in key_types
-            and (has_supplied_key or other.csr or other.imported or (reuses_key and other.reuse_key))
+            and (has_supplied_key or other.has_supplied_key or (reuses_key and other.reuse_key))
             and other.key not in selected_ids
             and access.covers(other)
         ]

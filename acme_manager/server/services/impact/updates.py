@@ -15,6 +15,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier, parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
@@ -52,7 +53,7 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
     `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None, that setting
     is not edited. If `issuer` is empty, the issuer is not edited.
     """
-    is_new_issuer = bool(issuer) and (issuer != certificate.issuer or certificate.imported)
+    is_new_issuer = bool(issuer) and (issuer != certificate.issuer or certificate.renewer is Renewer.PERSON)
     ordering_issuer = issuer if is_new_issuer else certificate.next_issuer
     verdict = _check_edit(analyzer, certificate, names, move_to or ordering_issuer, csr)
     dependents = await analyzer.list_flaw_dependents(certificate, verdict)
@@ -86,7 +87,7 @@ def _apply_edit(certificate: Certificate, names: Sequence[str], issuer: str, csr
     edited = replace(certificate, san=",".join(new_names))
     if certificate.name and new_names:
         edited = replace(edited, domain=new_names[0], san=",".join(new_names[1:]))
-    if certificate.name and issuer and not certificate.imported:
+    if certificate.name and issuer and certificate.renewer is not Renewer.PERSON:
         edited = replace(edited, issuer=issuer)
     return replace(edited, quoted_csr=encode_quoted_text(csr)) if csr else edited
 

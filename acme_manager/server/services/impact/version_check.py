@@ -12,6 +12,7 @@ from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.keys import (
     UNREADABLE_X509,
@@ -161,7 +162,7 @@ class VersionChecker:
         names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
         needs_all_names_by_relation = {
             Relation.HOST_HAS_CERTIFICATE: bool(hosts),
-            Relation.ACME_CLIENT_HAS_CERTIFICATE: bool(certificate.acme_account),
+            Relation.ACME_CLIENT_HAS_CERTIFICATE: certificate.renewer is Renewer.CLIENT,
             Relation.API_CLIENT_HAS_CERTIFICATE: any(
                 not fetch.is_manual for fetch in self.fetches.latest_fetches(certificate.id)
             ),

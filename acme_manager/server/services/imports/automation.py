@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
     StoredCertificate,
 )
+from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.imports.requests import AutomationParams
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.preflight.validation import check_csr_has_new_key
@@ -46,7 +47,7 @@ class RenewalAutomation:
         self, caller: Token, id: CertificateId, params: AutomationParams
     ) -> CertificateJobSpec[StoredCertificate]:
         current = self.certificates.get_for_change(id, caller)
-        if not current.imported:
+        if not current.permits(CertificateAction.AUTOMATE):
             raise Conflict(
                 f"{shorten_id(current.key)} is already renewed automatically, by the issuer '{current.next_issuer}'"
             )
@@ -67,10 +68,10 @@ def build_order_params(current: Certificate, params: AutomationParams) -> Certif
     """Return the settings of an imported certificate after the switch. Raises InvalidRequest."""
     settings = {name: getattr(current, name) for name in REQUEST_FIELDS}
     settings |= {"issuer": params.issuer, "csr": current.csr, "renewal_note": ""}
-    if not current.csr:  # the lead time for a purchase would waste most of a short lifetime
+    if current.is_key_on_server:  # the lead time for a purchase would waste most of a short lifetime
         settings["renewal_days"] = ""
     if params.dns_challenge or params.http_challenge:
-        if current.csr:
+        if not current.is_key_on_server:
             raise InvalidRequest(
                 "the host's agent would undo a challenge that is set here: set 'dns_challenge' or 'http_challenge' in "
                 "the agent's configuration, and then switch without a challenge",

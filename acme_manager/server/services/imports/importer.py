@@ -97,7 +97,7 @@ class CertificateImporter:
         key = await self.keys.find_key(caller, leaf, upload, target)
         chain = await compute_in_thread(self._build_chain, leaf, upload, target)
         settings = _choose_settings(leaf, chain, key, options, target)
-        if bundle_if_new and target.current is None and not key.settings.csr:
+        if bundle_if_new and target.current is None and key.settings.is_key_on_server:
             settings.setdefault("bundle", True)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
         review = await self.reviewer.review(leaf, chain, key, target.current)
@@ -160,7 +160,8 @@ def _choose_settings(
     """Return the settings that the certificate and the options determine. Raises InvalidRequest."""
     given = {name: getattr(options, name) for name in ("labels", "renewal_days", "renewal_note", "bundle")}
     settings = {name: value for name, value in given.items() if value not in {"", None}}
-    if key.settings.csr:  # an agent requests another certificate if the record differs from its configuration
+    # An agent requests another certificate if the record differs from its configuration.
+    if not key.settings.is_key_on_server:
         missing = leaf.list_missing_names(key.settings.identifiers)
         if missing:
             raise InvalidRequest(

@@ -22,6 +22,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     encode_quoted_text,
 )
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import IssuedCertificate, parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.imports.chain import ImportedLeaf
@@ -122,7 +123,7 @@ def _find_version_with_key(
 ) -> StoredCertificate | None:
     for stored in _iter_own_versions(history):
         certificate = stored.certificate
-        is_key_available = (stored.private_key or certificate.csr) and not certificate.acme_account
+        is_key_available = (stored.private_key or certificate.csr) and certificate.renewer is not Renewer.CLIENT
         is_match = extract_leaf_public_key(stored.cert) == leaf.public_key
         if is_key_available and is_match and _may_change(caller, certificate):
             return stored

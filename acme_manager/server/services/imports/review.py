@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest, ValidationError
 from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import compute_effective_expiry, extract_leaf_public_key, has_purpose
 from acme_manager.domain.imports.chain import ImportedChain, ImportedLeaf
@@ -121,9 +122,9 @@ class ImportReviewer:
                 f"the new certificate expires on {format_utc_time(expires)}, sooner than the current certificate "
                 f"({format_utc_time(validity.end)})"
             )
-        if not current.certificate.imported:
+        if current.certificate.renewer is not Renewer.PERSON:
             yield f"automatic renewal by the issuer '{current.certificate.next_issuer}' stops"
-        if current.certificate.csr and key.private_key:
+        if not current.certificate.is_key_on_server and key.private_key:
             yield "the current key exists only on its host, but the server will store the new key"
         if key.earlier_version is not None and not key.private_key:
             yield "the server never had this earlier key, so only a host that still has the key can use the certificate"

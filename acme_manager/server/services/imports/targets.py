@@ -20,6 +20,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     is_server_certificate,
 )
+from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificates.actions import CertificateService
@@ -84,7 +85,9 @@ class ImportTargets:
         scope = Scope.CREATE if current is None else Scope.UPDATE
         if not scope.is_granted_by(caller.scope):
             raise MissingScope(scope)
-        if current is not None and (current.certificate.acme_account or is_server_certificate(current.certificate)):
+        if current is not None and (
+            not current.certificate.permits(CertificateAction.IMPORT) or is_server_certificate(current.certificate)
+        ):
             raise InvalidRequest(
                 f"{shorten_id(id.key)} belongs to an ACME client or to this server itself: choose a different name",
                 "name",
@@ -95,7 +98,7 @@ class ImportTargets:
         self, caller: Token, target: ImportTarget, base: Certificate, **changes: Any
     ) -> Certificate:
         """Validate the settings of `base` with some changes, and return the certificate that they request."""
-        if not (base.csr or self.deps.settings.common.server_managed_keys):
+        if base.is_key_on_server and not self.deps.settings.common.server_managed_keys:
             raise InvalidRequest(
                 "this server stores no private keys (common.server_managed_keys is false): let the host's agent "
                 f"generate the key, with 'issuer: {IMPORTED_ISSUER}' in its configuration"

@@ -212,7 +212,11 @@ def _iter_issuer_refusals(certificate: Certificate, issuer: IssuerConfig) -> Ite
     if days and capabilities.takes_lifetime is False:
         setting = "the certificate's 'days'" if own_days else "the issuer's 'default_days' and 'max_days'"
         yield f"{subject} rejects orders that set a lifetime: remove {setting}"
-    if certificate.csr and capabilities.keys and certificate.encryption not in {"", *capabilities.keys}:
+    if (
+        not certificate.is_key_on_server
+        and capabilities.keys
+        and certificate.encryption not in {"", *capabilities.keys}
+    ):
         yield f"{subject} does not accept keys of type {certificate.encryption}"
     limits = capabilities.profiles.get(certificate.profile)
     if limits is None:

@@ -14,6 +14,7 @@ from acme_manager.common.errors import DnsFailed
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.health.condition import BlockingSetting, SettingsBlocker
 from acme_manager.server.dns.solver import DnsSolverFactory
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
@@ -94,7 +95,7 @@ class RenewabilityMonitor:
         if previous is not None and blocker != previous.blocker:
             for listener in self._listeners:
                 listener(key)
-        if setting is BlockingSetting.MISSING_ISSUER and (certificate.acme_account or certificate.imported):
+        if setting is BlockingSetting.MISSING_ISSUER and certificate.renewer is not Renewer.SERVER:
             return None  # an ACME client, or a person, chooses an issuer each time
         return blocker
 

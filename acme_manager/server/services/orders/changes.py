@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import (
     Certificate,
     encode_quoted_text,
 )
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, extract_csr_signed_content
 from acme_manager.domain.text.comma_lists import split_comma_list
 
@@ -62,7 +63,7 @@ def normalize_for_comparison(requested: Certificate) -> Certificate:
 
     An ACME client may even have another key: the CA gets the latest CSR.
     """
-    content = "" if requested.acme_account else extract_csr_signed_content(requested.csr)
+    content = "" if requested.renewer is Renewer.CLIENT else extract_csr_signed_content(requested.csr)
     return replace(
         requested,
         quoted_csr=encode_quoted_text(content),
@@ -115,7 +116,7 @@ def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
     names = split_comma_list(f"{fields.pop('domain')},{fields.pop('san')}")
     labels = fields.pop("labels").split(",")
     days = fields.pop("days")
-    if not (certificate.csr or certificate.imported):
+    if not certificate.has_supplied_key:
         fields["key_type"] = _effective_key_type(certificate).lower()
     return {
         "names": names,

@@ -31,6 +31,7 @@ from acme_manager.common.ports.challenges import Challenge, ChallengeRecord, Cha
 from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import reject_hidden_csr_names
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.domain.orders.order import (
@@ -193,7 +194,8 @@ class ActiveOrder:
         """Return True if the order is for an ACME client that has lost its connection."""
         placed = self.record.certificate
         latest_acme_order = self.open_orders.latest_client_requests.get(placed.id.key, placed).acme_order
-        return bool(placed.acme_account) and self.open_orders.acme_clients.is_client_disconnected(latest_acme_order)
+        has_client = placed.renewer is Renewer.CLIENT
+        return has_client and self.open_orders.acme_clients.is_client_disconnected(latest_acme_order)
 
     async def adopt_latest_csr(self) -> None:
         """Switch to an ACME client's latest CSR. A client that has given up retries with a new key."""

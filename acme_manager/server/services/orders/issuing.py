@@ -37,6 +37,7 @@ from acme_manager.common.plugin_runner import PluginFailed
 from acme_manager.common.ports.challenges import ChallengeSolver
 from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, PlacedOrder
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import choose_uid
 from acme_manager.domain.certificates.keys import (
     compute_effective_expiry,
@@ -521,8 +522,7 @@ class IssuanceService:
         )
         replaced = current.certificate if current else self.deps.state.certificates.get(requested.key)
         uid = choose_uid(certificate, replaced, self.deps.ring.get_data_format())
-        is_renewed_by_server = not (certificate.imported or certificate.acme_account)
-        paused = is_renewed_by_server and replaced is not None and replaced.renewal_paused
+        paused = certificate.renewer is Renewer.SERVER and replaced is not None and replaced.renewal_paused
         certificate = replace(certificate, issued_at=effective_issued_at, uid=uid, renewal_paused=paused)
         due = compute_renewal_date(certificate, self.deps.settings.common.cert_days_renewal)
         return StoredCertificate(

@@ -8,6 +8,7 @@ import structlog
 import trio
 
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     PrivateKey,
@@ -81,9 +82,9 @@ class KeyReusePolicy:
         reason = self.find_reason_to_replace_key(current)
         if reason:
             return KeyDecision(keep=False, reason=reason)
-        if current.acme_account:
+        if current.key_holder is KeyHolder.CLIENT:
             return KeyDecision(keep=True, reason="unless the ACME client sends a new key")
-        if current.csr:
+        if not current.is_key_on_server:
             return KeyDecision(keep=True, reason="renewals use the CSR that the host sent")
         key_type = self._state.bulk_requirements_for(current).new_key_type or current.key_type
         return self._decide_for_order(msgspec.structs.replace(current, key_type=key_type), current)
@@ -93,7 +94,7 @@ class KeyReusePolicy:
         hosts = self._find_hosts_keeping_key(current)
         if not (requested.reuse_key or hosts):
             return KeyDecision(keep=False, reason="key reuse is off")
-        if current.csr:
+        if not current.is_key_on_server:
             return KeyDecision(keep=False, reason="the server doesn't have the current key")
         reason = self.find_reason_to_replace_key(current)
         if reason:

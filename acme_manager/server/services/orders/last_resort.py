@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import AcmeManagerError, CertificateRejected
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.orders.causes import classify_issuance_error, record_renewal_failure
 from acme_manager.domain.renewal.plan import RenewalState, get_validity_period
 from acme_manager.domain.versions.model import Flaw, FlawKind, Hold, Verdict
@@ -59,7 +60,7 @@ def publish_defect(deps: NodeDeps, stored: StoredCertificate, defects: Sequence[
     """Mark a new version as rejected by clients, and schedule another order. `replaced` is its predecessor's state."""
     certificate = stored.certificate
     is_postdated = all(flaw.kind is FlawKind.NOT_YET_VALID for flaw in defects)
-    if is_postdated and certificate.acme_account:
+    if is_postdated and certificate.renewer is Renewer.CLIENT:
         return  # the server starts no order that would clear the mark
     now = deps.clock.now()
     validity = get_validity_period(certificate)

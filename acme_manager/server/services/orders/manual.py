@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
 )
 from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import csr_to_pem, csrs_have_same_key, extract_leaf_public_key, parse_csr
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
@@ -142,7 +143,7 @@ def build_other_key_conflict(pending: PendingCsr) -> Conflict:
 
 def _is_fulfilled_by(requested: Certificate, current: Certificate) -> bool:
     """Return True if the current certificate is imported, and has the requested names and key."""
-    if not current.imported or set(requested.identifiers) != set(current.identifiers):
+    if current.renewer is not Renewer.PERSON or set(requested.identifiers) != set(current.identifiers):
         return False
     if requested.csr and current.csr:
         return csrs_have_same_key(requested.csr, current.csr)

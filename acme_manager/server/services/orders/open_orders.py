@@ -26,6 +26,7 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.backoff import Backoff
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.dns.challenge import TxtRecord, parse_txt_challenge_record
@@ -213,7 +214,9 @@ class OpenOrders:
                     origin = describe_operation_origin(operation)
         if reason is None:
             return
-        revoke_all = not record.certificate.acme_account or (old is not None and state.is_scheduled_for_revocation(old))
+        revoke_all = record.certificate.renewer is not Renewer.CLIENT or (
+            old is not None and state.is_scheduled_for_revocation(old)
+        )
         leaked_serial = old.serial if old is not None and reason is RevocationReason.keyCompromise else ""
         with acting_for(origin):
             skipped_serials = await self.revocations.revoke_replaced(

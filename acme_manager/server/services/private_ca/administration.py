@@ -16,6 +16,7 @@ from acme_manager.common.ports.issuance import TrustBundle
 from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
@@ -350,7 +351,7 @@ class PrivateCaService:
         serial = normalize_serial(stored.certificate.serial)
         current = self._deps.state.certificates.get(stored.certificate.key)
         if current is not None and normalize_serial(current.serial) == serial:
-            if current.csr and not current.acme_account:
+            if current.key_holder is KeyHolder.HOST:
                 require_new_key(self._deps, current, "an administrator has revoked the certificate")
             self._revalidator.replace_revoked_now()
         for copy in await self._revocations.unrevoked.find_by_serial(serial):

@@ -34,6 +34,7 @@ from acme_manager.common.util.concurrency import (
     run_in_thread_if,
 )
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.renewal.plan import (
     AriRenewalWindow,
@@ -349,7 +350,7 @@ class CrlRevocationChecker:
         state = self.deps.state
         window = AriRenewalWindow(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
         state.publish_renewal_state(revoked.key, replace(state.get_renewal_state(revoked), ari=window))
-        if self.deps.issuers.is_private_ca(revoked.actual_issuer) and revoked.csr and not revoked.acme_account:
+        if self.deps.issuers.is_private_ca(revoked.actual_issuer) and revoked.key_holder is KeyHolder.HOST:
             require_new_key(self.deps, revoked, "the private CA has revoked the certificate")
 
     async def _replace_leaked_key(self, key: str) -> None:
@@ -369,7 +370,7 @@ class CrlRevocationChecker:
     def _schedule_key_replacement(self, current: Certificate) -> None:
         state = self.deps.state
         reason = "the CA revoked an earlier certificate with the same key for key compromise"
-        if not current.csr:
+        if current.is_key_on_server:
             state.publish_renewal_state(current.key, replace(state.get_renewal_state(current), forced=reason))
-        elif not current.acme_account:
+        elif current.key_holder is KeyHolder.HOST:
             require_new_key(self.deps, current, reason)

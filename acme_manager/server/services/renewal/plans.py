@@ -15,6 +15,7 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import clear_list_incrementally
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.renewal.calendar import parse_renewal_calendar
 from acme_manager.domain.renewal.plan import (
@@ -118,7 +119,7 @@ class RenewalPlanner:
             if forced_at is None:  # a user's request does not wait for the backoff
                 state = replace(state, unusable_predecessors=0)
             policy = policy if requirements.respect_calendar else RenewalPolicy(window=policy.window)
-        if certificate.imported and not requirements.move_to:
+        if certificate.renewer is Renewer.PERSON and not requirements.move_to:
             return plan_manual_renewal(certificate, requirements.force_reason or requirements.hold_reason)
         return None if requirements.hold_reason else plan_renewal(certificate, state, policy, now)
 
@@ -210,7 +211,7 @@ class RenewalPlanner:
     def has_issuer(self, certificate: Certificate, requirements: BulkOperationRequirements) -> bool:
         """Return whether a renewal has an issuer: an ACME client, or a person, chooses one each time."""
         issuer = requirements.move_to or certificate.next_issuer
-        return bool(certificate.acme_account) or certificate.imported or issuer in self._settings.config.issuers
+        return certificate.renewer is not Renewer.SERVER or issuer in self._settings.config.issuers
 
 
 def _is_pause_in_effect(certificate: Certificate, state: RenewalState, requirements: BulkOperationRequirements) -> bool:
@@ -248,7 +249,9 @@ def _build_renewal_json(
             "issuer on the Issuers page, or change the certificate's issuer"
         )
         view |= {"code": "no_issuer", "reason": reason}
-    if requirements.new_key or (certificate.csr and (certificate.revoked_at or state.cause == REFUSED_KEY)):
+    if requirements.new_key or (
+        not certificate.is_key_on_server and (certificate.revoked_at or state.cause == REFUSED_KEY)
+    ):
         view["new_key_wanted"] = True
     if state.ari is not None and not state.ari.revoked:
         ari = {

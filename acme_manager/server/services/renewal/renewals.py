@@ -34,6 +34,7 @@ from acme_manager.common.observability.metrics import METRIC_PREFIX, initialize_
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, run_in_background
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.clock_skew import ClockJumpDetector
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.orders.causes import (
@@ -298,7 +299,7 @@ class RenewalScheduler:
         """Return a certificate's plan; None if an ACME client renews it, or if it is already queued or in progress."""
         key = certificate.id.key
         queue = self._queues.get(self._state.get_renewal_issuer(certificate))
-        if certificate.acme_account or key in self._in_progress or (queue is not None and key in queue):
+        if certificate.renewer is Renewer.CLIENT or key in self._in_progress or (queue is not None and key in queue):
             return None
         return self._plans.plan_renewal(certificate, now)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.orders.causes import classify_issuance_error, record_renewal_failure
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
@@ -30,7 +31,7 @@ def prevent_key_reuse(deps: NodeDeps, revoked: RevokedSerials, stored: StoredCer
     current = deps.state.certificates.get(certificate.key)
     if leaked and current is not None and current.serial == certificate.serial:
         reset_order_count(deps.collections, certificate.id)  # so that the rate limit does not delay its replacement
-    if not certificate.csr or certificate.acme_account:
+    if certificate.key_holder is not KeyHolder.HOST:
         return
     if current is None or current.serial == certificate.serial:
         revoked.retire_key(stored)

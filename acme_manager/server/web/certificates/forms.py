@@ -30,6 +30,7 @@ from acme_manager.domain.certificates.certificate import (
     certificate_to_json,
     is_server_certificate,
 )
+from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.certificates.names import derive_certificate_name, normalize_name
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
@@ -392,7 +393,7 @@ def _build_update_baseline_form(certificate: Certificate) -> Form:
 
 def _changes_issuer_by_move(certificate: Certificate) -> bool:
     """Return True if `issuer` must stay: it is part of the ID, or hosts and tokens still know it after a move."""
-    return not certificate.imported and (not certificate.name or bool(certificate.moved_to))
+    return certificate.renewer is not Renewer.PERSON and (not certificate.name or bool(certificate.moved_to))
 
 
 @show_update_certificate_form.on_submit("certificate.update")
@@ -577,7 +578,7 @@ async def _build_update_form_context(
         choices,
         certificate=current,
         can_move=_changes_issuer_by_move(current),
-        can_rename=viewer.admin and not (current.csr or current.acme_account or is_server_certificate(current)),
+        can_rename=viewer.admin and current.permits(CertificateAction.RENAME) and not is_server_certificate(current),
         reissue_reasons=reissue_labels,
         impact=impact,
         unconfirmed=None,

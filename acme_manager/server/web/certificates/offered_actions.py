@@ -7,6 +7,7 @@ import msgspec
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.problem import Fix, FixStep
 from acme_manager.domain.certificates.certificate import is_server_certificate
+from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.alerts import can_move_from_issuer
@@ -34,16 +35,16 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
     certificate = entry.certificate
     has_session = viewer.session is not None
     may_update = has_session and viewer.can_change_certificate(Scope.UPDATE, entry.id)
-    is_renewed_by_server = not (certificate.acme_account or certificate.imported)
+    may_move = may_update and certificate.permits(CertificateAction.MOVE)
     key_refusal = explain_unavailable_key(viewer, certificate)
     return PermittedActions(
         download=not viewer.public and viewer.has_scope(Scope.READ, certificate.owner),
         download_key=has_session and not key_refusal,
         key_refusal=key_refusal,
         update=may_update,
-        renew=may_update and not is_ordering and is_renewed_by_server,
-        pause=may_update and is_renewed_by_server and not is_server_certificate(certificate),
-        move=may_update and is_renewed_by_server and can_move_from_issuer(viewer, certificate.next_issuer),
+        renew=may_update and not is_ordering and certificate.permits(CertificateAction.RENEW),
+        pause=may_update and certificate.permits(CertificateAction.PAUSE) and not is_server_certificate(certificate),
+        move=may_move and can_move_from_issuer(viewer, certificate.next_issuer),
         delete=has_session and viewer.can_change_certificate(Scope.DELETE, entry.id),
         dismiss=has_session and viewer.can_change_certificate(Scope.CREATE, entry.id),
         add_host=has_session and viewer.can_manage_tokens(certificate.owner),

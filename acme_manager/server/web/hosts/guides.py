@@ -14,6 +14,7 @@ from markupsafe import Markup
 
 from acme_manager.domain.certificates.certificate import Certificate, is_server_certificate
 from acme_manager.domain.certificates.chain import build_download_file_name
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
@@ -77,7 +78,7 @@ def build_installation_guides(
     A `client_only` certificate gets guides for calling a service. There are no guides for an ACME client's certificate,
     which the client installs, or for the server's own certificate, which no token can read.
     """
-    if certificate.acme_account or is_server_certificate(certificate):
+    if certificate.renewer is Renewer.CLIENT or is_server_certificate(certificate):
         return ()
     save_token = _build_save_token_step(token, _AGENT_TOKEN_FILE)
     curl_guide = SetupGuide(
@@ -90,10 +91,12 @@ def build_installation_guides(
     )
     if client_only:
         agent_guides = (
-            () if certificate.csr else (_build_agent_guide_for_client_certificate(certificate, endpoint, save_token),)
+            (_build_agent_guide_for_client_certificate(certificate, endpoint, save_token),)
+            if certificate.is_key_on_server
+            else ()
         )
         return (*agent_guides, curl_guide, *_build_client_certificate_usage_guides(certificate))
-    if certificate.csr:
+    if not certificate.is_key_on_server:
         windows = SetupStep(
             f"certreq -accept .\\{build_download_file_name(certificate, '.crt')}", "PowerShell, as administrator"
         )
@@ -179,7 +182,7 @@ def _build_client_certificate_usage_guides(certificate: Certificate) -> Sequence
         build_download_file_name(certificate, extension) for extension in (".fullchain.pem", ".key", ".p12")
     )
     keystore_steps = []
-    if certificate.csr:
+    if not certificate.is_key_on_server:
         command = f"openssl pkcs12 -export -in {chain} -inkey {key} -out {keystore}"
         keystore_steps.append(SetupStep(command, "Create the PKCS#12 file on the host that has the private key"))
     steps_by_client = {
@@ -251,7 +254,7 @@ def _build_curl_download_commands(certificate: Certificate, endpoint: ServerEndp
         f"printf 'Authorization: Bearer %s' \"$(cat {_SCRIPT_TOKEN_FILE})\" |\n"
         f"  curl {endpoint.curl_options} -H @- -o {response_file} {shlex.quote(url)}",
         f"jq -r '{jq_filter}' {response_file} > {chain_file}",
-        *([] if certificate.csr else [f"jq -r .private_key {response_file} > {key_file}"]),
+        *([f"jq -r .private_key {response_file} > {key_file}"] if certificate.is_key_on_server else []),
         f"rm {response_file}",
     ]
     return "umask 077\n" + " &&\n".join(steps)

@@ -15,6 +15,7 @@ from werkzeug.local import LocalProxy
 from acme_manager import __version__
 from acme_manager.common.util.concurrency import PeriodicYielder
 from acme_manager.domain.certificates.certificate import is_server_certificate
+from acme_manager.domain.certificates.custody import KeyHolder, Renewer
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.server.web.rendering import filters
 from acme_manager.server.web.rendering.assets import get_asset_url, render_copy_button, render_icon
@@ -193,6 +194,7 @@ _environment.globals.update(
     asset=get_asset_url, icon=render_icon, copy_button=_render_copy_button, version=__version__, **filters.GLOBALS
 )
 _environment.globals["uses"] = LocalProxy(get_features_in_use)  # a global, because imported macros have no context
+_environment.globals.update(Renewer=Renewer, KeyHolder=KeyHolder)
 _environment.globals.update(shows_list_tools=shows_list_tools, is_server_certificate=is_server_certificate)
 _environment.filters.update(breakable=_allow_line_breaks, message=_format_message_html, **filters.FILTERS)
 

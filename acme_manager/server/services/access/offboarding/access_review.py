@@ -341,10 +341,12 @@ class AccessReviewer:
         downloaded = DownloadedKeys()
 
         def has_downloadable_key(certificate: Certificate) -> bool:
-            return downloaded.includes(certificate) or (not certificate.csr and with_server_key.includes(certificate))
+            return downloaded.includes(certificate) or (
+                certificate.is_key_on_server and with_server_key.includes(certificate)
+            )
 
         def has_own_key(certificate: Certificate) -> bool:
-            return bool(certificate.csr) and with_csr.includes(certificate)
+            return not certificate.is_key_on_server and with_csr.includes(certificate)
 
         def is_selected(certificate: Certificate) -> bool:
             return has_downloadable_key(certificate) or has_own_key(certificate)

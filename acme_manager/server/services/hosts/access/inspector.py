@@ -48,7 +48,7 @@ class HostCertificate:
     @property
     def needs_key_replacement(self) -> bool:
         """Whether a lock-out replaces its key instead of deleting it: other hosts can't request it again."""
-        return bool(self.shared_with) and not self.certificate.csr and not self.is_deleted
+        return bool(self.shared_with) and self.certificate.is_key_on_server and not self.is_deleted
 
 
 @attrs.frozen(kw_only=True)

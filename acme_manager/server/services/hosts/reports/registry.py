@@ -30,6 +30,7 @@ from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.concurrency import CooperativeIterator, temporarily_append
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.names import collect_certificate_names
@@ -502,7 +503,7 @@ class HostReportRegistry:
 
         Hosts share an account, or have an RSA certificate beside an ECDSA one. Agents install the current one.
         """
-        if not certificate.acme_account:
+        if certificate.renewer is not Renewer.CLIENT:
             return False
         return self._is_other_serial_valid(serial, certificate, to_unix_milliseconds(self._clock.now()))
 
