@@ -46,10 +46,12 @@ class AgentEndpointChecker:
             advice="add its network to common.endpoint_networks in the agent's configuration",
         )
         async with self._runner.open_server_client(common) as server_client:
-            endpoints = await server_client.list_due_endpoints(get_reported_host_name())
+            due = await server_client.list_due_endpoints(get_reported_host_name())
 
             async def check_endpoint(endpoint_id: str) -> None:
-                report = await self._prober.probe(endpoints[endpoint_id], policy)
+                report = await self._prober.probe(
+                    due.endpoints[endpoint_id], policy, due.confirmed.get(endpoint_id, ())
+                )
                 try:
                     async with self._sending:
                         await server_client.report_endpoint_check(endpoint_id, report)
@@ -57,4 +59,4 @@ class AgentEndpointChecker:
                     if error.status != httpx.codes.NOT_FOUND:  # the endpoint was removed meanwhile
                         raise
 
-            await map_concurrently(check_endpoint, endpoints, max_concurrency=MAX_CONCURRENT_PROBES)
+            await map_concurrently(check_endpoint, due.endpoints, max_concurrency=MAX_CONCURRENT_PROBES)

@@ -425,6 +425,8 @@ async def _verify_destination(
     """
     if program.destination.check:
         check = parse_probe_target(program.destination.check)
+        known = context.state.get_destination_delivery(program.destination.name, configured.identity)
+        is_confirmed = known.of(hash_pem_text(parts.certificate)).verified and not known.chain_problem
         wait_seconds = RELOAD_WAIT_SECONDS if just_delivered else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             return await verify_served_certificate(
@@ -434,6 +436,7 @@ async def _verify_destination(
                 retry_timeout=wait_seconds,
                 now=context.server_time,
                 trust=await load_trust_store(context.common.certificate_dir),
+                confirm=just_delivered or not is_confirmed,
             )
         return make_unverified_result(outcome.failure)
     if avoid_login or not await program.supports_action("verify"):

@@ -61,8 +61,7 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_from_json,
 )
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
-from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.domain.endpoints.probe_report import EndpointProbeReport
+from acme_manager.domain.endpoints.probe_report import DueChecksResponse, EndpointProbeReport
 from acme_manager.domain.hosts.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
@@ -395,10 +394,10 @@ class ServerClient:
             batch = {**document, "found": discovered[start : start + _DISCOVERY_BATCH_SIZE]}
             await self._send_write_request("POST", "/findings", batch, timeout=READ_TIMEOUT_SECONDS)
 
-    async def list_due_endpoints(self, host: str) -> Mapping[str, MonitoredEndpoint]:
-        """Return the monitored endpoints that this host should check now, by ID."""
+    async def list_due_endpoints(self, host: str) -> DueChecksResponse:
+        """Return the monitored endpoints that this host should check now."""
         return self._parse_response_document(
-            lambda document: msgspec.convert(document["endpoints"], dict[str, MonitoredEndpoint]),
+            lambda document: msgspec.convert(document, DueChecksResponse),
             await self._send_read_request("GET", f"/endpoint-checks?{urlencode({'host': host})}"),
         )
 

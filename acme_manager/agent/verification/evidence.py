@@ -61,6 +61,7 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
     ports: dict[str, KnownPort] = {}  # by `TcpListener.endpoint`
     host_failure: TlsProbeResult | None = None
     check_failures: dict[str, TlsProbeResult] = {}  # by address in `check`
+    check_lacks_chain: bool = False  # an address in `check` has sent a chain that clients reject
 
     def with_check_results(self, results: Mapping[str, TlsProbeResult]) -> CertificateEvidence:
         """Return the evidence after a `check`. A wrong certificate at an address counts until the check succeeds."""
@@ -70,7 +71,10 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
                 failures[address] = result
             elif not result.ok and address in self.check_failures:
                 failures[address] = self.check_failures[address]
-        return replace(self, check_failures=failures)
+        lacks_chain = any(
+            result.lacks_chain or (self.check_lacks_chain and not result.ok) for result in results.values()
+        )
+        return replace(self, check_failures=failures, check_lacks_chain=lacks_chain)
 
     def with_survey(self, survey: PortSurvey, unix_now: float) -> CertificateEvidence:
         """Return the evidence with updated ports. A port that answers without the certificate is forgotten."""

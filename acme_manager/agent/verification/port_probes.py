@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 
 import attrs
 import msgspec
@@ -14,8 +13,10 @@ from msgspec.structs import replace
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.probe import NO_NAME
-from acme_manager.common.tls_probe.handshake import fetch_served_certificate, is_unanswered_probe
+from acme_manager.common.tls_probe.handshake import is_unanswered_probe
+from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.sampling import Answer, sample_address
 from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.certificates.wildcards import is_name_covered
@@ -23,8 +24,6 @@ from acme_manager.domain.times import SECONDS_PER_DAY
 
 _PROBE_TIMEOUT_SECONDS = 10.0
 _SLOW_PROBE_SECONDS = 3.0  # after such a probe without an answer, the port's other names wait for the next update
-_HANDSHAKES_PER_SHARED_SOCKET = 10  # all handshakes miss one of two processes once in a million times
-_MAX_HANDSHAKES_PER_SHARED_PORT = 100  # for one name
 _ROUTINE_PROBES_PER_WEB_PORT = 100  # in each run; other services limit the rate of connections, and get one probe
 _QUICK_RETRIES = 6  # runs in a row that repeat a probe without a certificate; after that, once an hour
 _SLOW_RETRY_SECONDS = 3600.0
@@ -78,18 +77,18 @@ class PortProbes:
             if is_awaited or response.versions != installed.get_fingerprints(concerned):
                 self.responses[name] = _NOT_PROBED
 
-    async def update(self, installed: InstalledCertificateIndex) -> None:
+    async def update(self, installed: InstalledCertificateIndex, judge: CertificateJudge) -> None:
         """Request the names without a response, and repeat the oldest probes. If an answer differs, repeat all."""
         earlier = dict(self.responses)
         repeatable = [name for name, response in earlier.items() if self._may_repeat(response)]
         repeatable.sort(key=lambda name: (not earlier[name].unanswered, earlier[name].at))
-        if not await self._request_missing_names(installed):
+        if not await self._request_missing_names(installed, judge):
             return
         for name in repeatable[: _ROUTINE_PROBES_PER_WEB_PORT if self.is_web_port else 1]:
-            can_continue = await self._request_name(name, installed)
+            can_continue = await self._request_name(name, installed, judge)
             if self.responses[name].leaves != earlier[name].leaves:
                 self.responses |= {other: _NOT_PROBED for other in earlier if self.responses[other] is earlier[other]}
-                await self._request_missing_names(installed)
+                await self._request_missing_names(installed, judge)
                 return
             if not can_continue:
                 return
@@ -118,20 +117,20 @@ class PortProbes:
             or age > _SLOW_RETRY_SECONDS
         )
 
-    async def _request_missing_names(self, installed: InstalledCertificateIndex) -> bool:
+    async def _request_missing_names(self, installed: InstalledCertificateIndex, judge: CertificateJudge) -> bool:
         """Return False if the port hangs."""
         for name in [name for name, response in self.responses.items() if response is _NOT_PROBED]:
             if self._is_useless_to_request_names():
                 break
-            if not await self._request_name(name, installed):
+            if not await self._request_name(name, installed, judge):
                 return False
         return True
 
-    async def _request_name(self, name: str, installed: InstalledCertificateIndex) -> bool:
+    async def _request_name(self, name: str, installed: InstalledCertificateIndex, judge: CertificateJudge) -> bool:
         """Store a new response for a name. Return False if the port hangs."""
         started = trio.current_time()
         previous = self.responses[name]
-        response = await self._probe_all_processes(name, installed)
+        response = await self._probe(name, installed, judge)
         self.responses[name] = replace(
             response,
             timed_out=response.unanswered and trio.current_time() - started >= _SLOW_PROBE_SECONDS,
@@ -141,41 +140,40 @@ class PortProbes:
         )
         return not self.responses[name].timed_out
 
-    async def _probe_all_processes(self, name: str, installed: InstalledCertificateIndex) -> PortResponse:
-        """Return the worst response of the processes at an address. Only repeated handshakes reach all of them."""
+    async def _probe(self, name: str, installed: InstalledCertificateIndex, judge: CertificateJudge) -> PortResponse:
+        """Return the worst response of the port's processes, with each key type that is installed for the name."""
 
-        def count_installed(response: PortResponse) -> int:
-            return sum(map(installed.is_installed, response.leaves))
+        def select_key_types(default: LeafCertificate) -> Collection[str]:
+            return installed.get_key_types_for_name(name) if is_name_covered(default.names, name) else ()
 
-        first = await self._probe(name, installed)
-        if self.listener.shared_by and count_installed(first):
-            handshakes = min(
-                _HANDSHAKES_PER_SHARED_SOCKET * self.listener.socket_count, _MAX_HANDSHAKES_PER_SHARED_PORT
+        def count_installed(answer: Answer) -> int:
+            return sum(map(installed.is_installed, answer))
+
+        def rank(answer: Answer) -> tuple[int, bool]:
+            return count_installed(answer), not any(judge.judge(leaf).is_rejected for leaf in answer)
+
+        try:
+            sample = await sample_address(
+                self.target,
+                name,
+                needs_series=lambda answer: bool(self.listener.shared_by and count_installed(answer)),
+                select_key_types=select_key_types,
+                known_servers=self.listener.socket_count,
+                answer_timeout=_PROBE_TIMEOUT_SECONDS,
             )
-            for _ in range(handshakes - 1):
-                response = await self._probe(name, installed)
-                if count_installed(response) < count_installed(first):
-                    return response
-        return first
+        except (TlsUnavailable, ProbeInconclusive) as error:
+            return _build_failed_response(error)
+        if sample.interruption and len(sample.answers) == 1:  # one of the processes may hang
+            return _build_failed_response(sample.interruption)
+        return PortResponse(leaves=min(sample.answers, key=rank))
 
-    async def _probe(self, name: str, installed: InstalledCertificateIndex) -> PortResponse:
-        """Request a name as a client does, and again for each other key type that is installed for the name."""
-        with trio.move_on_after(_PROBE_TIMEOUT_SECONDS):
-            try:
-                default = await fetch_served_certificate(self.target, name)
-                leaves = [default]
-                if is_name_covered(default.names, name):
-                    for key_type in sorted(installed.get_key_types_for_name(name) - {"", default.key_type}):
-                        with suppress(TlsHandshakeRefused):  # the service has no certificate of this type
-                            leaves.append(await fetch_served_certificate(self.target, name, key_type))
-            except (TlsUnavailable, ProbeInconclusive) as error:
-                return PortResponse(
-                    error=str(error),
-                    handshake_refused=isinstance(error, TlsHandshakeRefused),
-                    unanswered=is_unanswered_probe(error),
-                )
-            return PortResponse(leaves=tuple(dict.fromkeys(leaves)))
-        return PortResponse(error=f"no answer within {_PROBE_TIMEOUT_SECONDS:.0f} s", unanswered=True)
+
+def _build_failed_response(error: TlsUnavailable | ProbeInconclusive) -> PortResponse:
+    return PortResponse(
+        error=str(error),
+        handshake_refused=isinstance(error, TlsHandshakeRefused),
+        unanswered=is_unanswered_probe(error),
+    )
 
 
 def _find_concerned_certificates(response: PortResponse, name: str, installed: InstalledCertificateIndex) -> set[str]:

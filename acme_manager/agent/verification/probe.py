@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import socket
 from collections.abc import Collection, Iterable, Sequence
@@ -16,9 +15,10 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.common.tls_probe.advice import describe_check_failure
-from acme_manager.common.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, fetch_served_certificate, is_ip_address
+from acme_manager.common.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, is_ip_address
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.sampling import Answer, sample_address
 from acme_manager.common.tls_probe.starttls import (
     SINGLE_CERTIFICATE_PROTOCOLS,
     ProbeInconclusive,
@@ -49,9 +49,6 @@ from acme_manager.domain.times import format_utc_time
 
 RELOAD_WAIT_SECONDS = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
 _OVERDUE_LIFETIME_DIVISOR = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
-_CONFIRMING_HANDSHAKES = 20  # all of them miss one of two servers behind an address once in a million times
-_CONFIRMING_HANDSHAKES_IF_RATE_LIMITED = 2  # for mail servers, file servers and databases
-_CONFIRMATION_TIMEOUT_SECONDS = 30.0
 NO_NAME = ""  # a handshake without a server name
 _NAME_A_SITE = "the agent knows no site's name. To verify a site, put its name and port into `check`"
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
@@ -209,21 +206,6 @@ async def verify_served_certificate(  # noqa: PLR0913 most parameters are option
     return result
 
 
-async def _search_for_wrong_certificate(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult | None:
-    """Repeat a successful check, and return the first result with a wrong certificate."""
-    if expectation.required_name:
-        expectation = replace(expectation, names=[expectation.required_name])
-    rounds = math.ceil(_CONFIRMING_HANDSHAKES / len(expectation.names))
-    if check.application_protocol:
-        rounds = _CONFIRMING_HANDSHAKES_IF_RATE_LIMITED
-    with trio.move_on_after(_CONFIRMATION_TIMEOUT_SECONDS):
-        for _ in range(rounds):
-            result = await _verify_names_on_server(check, expectation)
-            if not result.ok:
-                return result if result.serial else None  # the server may limit the rate of connections
-    return None
-
-
 def _build_probe_expectation(
     check: ProbeTarget,
     leaf: LeafCertificate,
@@ -284,14 +266,16 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
         with suppress(OSError, ValueError), trio.move_on_after(ATTEMPT_TIMEOUT_SECONDS):
             address_infos = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
             targets = [replace(check, address=str(address[0])) for *_, address in address_infos]
-    result = await _verify_names_on_server(targets[0] if len(targets) == 1 else check, expectation)
-    if confirm and result.ok:
-        result = await _search_for_wrong_certificate(targets[0], expectation) or result
-    if len(targets) == 1 or not result.ok:
+    if len(targets) == 1:
+        return await _verify_names_on_server(targets[0], expectation, confirm=confirm)
+    result = await _verify_names_on_server(check, expectation, confirm=False)
+    if not result.ok:
         return result
     leaf = expectation.leaf
     overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _OVERDUE_LIFETIME_DIVISOR
-    address_results = await map_concurrently(partial(_verify_names_on_server, expectation=expectation), targets)
+    address_results = await map_concurrently(
+        partial(_verify_names_on_server, expectation=expectation, confirm=confirm), targets
+    )
     by_address = {
         target.address: address_result for target, address_result in zip(targets, address_results, strict=True)
     }
@@ -299,7 +283,8 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
     results = [result]
     for address, address_result in by_address.items():
         if address_result.not_after:
-            if address_result.ok or address_result.foreign or address_result.not_after < overdue_threshold:
+            has_expected = any(verdict.serial == leaf.serial for verdict in address_result.verdicts)
+            if has_expected or address_result.foreign or address_result.not_after < overdue_threshold:
                 results.append(address_result)
         elif ip_address(address).version in reachable_versions:
             results.append(make_unverified_result(f"one address was not verified: {address_result.message}"))
@@ -308,7 +293,9 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
     return select_worst_probe_result(results)
 
 
-async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult:
+async def _verify_names_on_server(
+    check: ProbeTarget, expectation: _ProbeExpectation, *, confirm: bool
+) -> TlsProbeResult:
     """Request each name from one server. Return the first fault, or else the worst success."""
     successes: dict[str, TlsProbeResult] = {}
     failures: list[TlsProbeResult] = []
@@ -322,7 +309,7 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
             return replace(success, notes=(note,))
         is_site = name in expectation.site_names
         try:
-            served = await _fetch_certificate_to_evaluate(check, name, expectation)
+            leaves = await _fetch_certificates_to_evaluate(check, name, expectation, confirm=confirm and not successes)
         except ProbeInconclusive as error:
             return TlsProbeResult(
                 ok=False,
@@ -335,14 +322,12 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
             if name == expectation.required_name or is_site or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue
-        result = _evaluate_served_certificate(check, name, served, expectation)
+        results = {leaf: _evaluate_served_certificate(check, name, leaf, expectation) for leaf in leaves}
+        result = select_worst_probe_result(list(results.values()))
+        is_stale = any(_is_stale_certificate(leaf, results[leaf], expectation) for leaf in leaves)
         if result.ok:
             successes[name] = result
-        elif (
-            name == expectation.required_name
-            or (is_site and result.foreign)
-            or _is_stale_certificate(served, result, expectation)
-        ):
+        elif name == expectation.required_name or (is_site and result.foreign) or is_stale:
             return result
         else:
             failures.append(result)
@@ -357,27 +342,28 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
     return replace(result, notes=(unknown_sites,)) if unknown_sites else result
 
 
-async def _fetch_certificate_to_evaluate(
-    check: ProbeTarget, name: str, expectation: _ProbeExpectation
-) -> LeafCertificate:
-    """Return the certificate to judge for a name. A server may have one certificate for each key type."""
-    requested_name = name
+async def _fetch_certificates_to_evaluate(
+    check: ProbeTarget, name: str, expectation: _ProbeExpectation, *, confirm: bool
+) -> list[LeafCertificate]:
+    """Return the certificate to judge from each server at an address: if possible, that of the expected key type."""
+    expected = expectation.leaf
+
+    def select_key_types(default: LeafCertificate) -> Collection[str]:
+        if default.ends <= expectation.now:  # most clients get this certificate, whatever else the server has
+            return ()
+        return [expected.key_type] if is_key_type_pair(default, expected, name) else ()
+
+    def needs_series(answer: Answer) -> bool:
+        return confirm and answer[-1].fingerprint == expected.fingerprint
+
+    request = partial(sample_address, check, needs_series=needs_series, select_key_types=select_key_types)
     try:
-        default = await fetch_served_certificate(check, requested_name)
+        sample = await request(name)
     except TlsHandshakeRefused:
         if not name.startswith("*"):
             raise
-        requested_name = NO_NAME  # some TLS libraries reject an asterisk
-        default = await fetch_served_certificate(check, requested_name)
-    key_type = expectation.leaf.key_type
-    if key_type in {"", default.key_type} or not is_key_type_pair(default, expectation.leaf, name):
-        return default
-    if classify_served_certificate(name, default, expectation.leaf, expectation.now) is ServedNameStatus.EXPIRED:
-        return default  # most clients get this certificate, whatever else the server has
-    try:
-        return await fetch_served_certificate(check, requested_name, key_type)
-    except TlsHandshakeRefused:
-        return default
+        sample = await request(NO_NAME)  # some TLS libraries reject an asterisk
+    return [answer[-1] for answer in sample.answers]
 
 
 def _is_stale_certificate(served: LeafCertificate, result: TlsProbeResult, expectation: _ProbeExpectation) -> bool:

@@ -141,7 +141,7 @@ class LocalServiceProber:
         trust = await load_trust_store(installed.folder) if self._probes else UNKNOWN_ROOTS
         judge = CertificateJudge(trust, installed.now, installed.leaves.values())
         with trio.move_on_at(deadline):
-            await self._probe_ports(installed, list(self._probes.values()))
+            await self._probe_ports(installed, judge, list(self._probes.values()))
         observations = await self._evaluate_responses(installed, judge)
         self.outdated_identities = frozenset(
             identity
@@ -317,21 +317,25 @@ class LocalServiceProber:
         probes.select_names(names, installed, expected)
         return probes
 
-    async def _probe_ports(self, installed: InstalledCertificateIndex, ports: Sequence[PortProbes]) -> None:
+    async def _probe_ports(
+        self, installed: InstalledCertificateIndex, judge: CertificateJudge, ports: Sequence[PortProbes]
+    ) -> None:
         """Probe ports concurrently. Then retry, one at a time, those that timed out although their service answers.
 
         The other probes may have caused the timeout: Dovecot starts one process at a time, which accepts one connection
         from the first port that has any. On a busy host, the last port waits until the other ports are idle.
         """
-        await map_concurrently(partial(self._probe_port, installed), ports, max_concurrency=_MAX_CONCURRENCY)
+        await map_concurrently(partial(self._probe_port, installed, judge), ports, max_concurrency=_MAX_CONCURRENCY)
         answering_services = {probes.listener.service for probes in ports if probes.leaves_by_name}
         for probes in ports:
             if probes.has_unconfirmed_timeout and probes.listener.service in answering_services:
-                await self._probe_port(installed, probes)
+                await self._probe_port(installed, judge, probes)
 
-    async def _probe_port(self, installed: InstalledCertificateIndex, probes: PortProbes) -> None:
+    async def _probe_port(
+        self, installed: InstalledCertificateIndex, judge: CertificateJudge, probes: PortProbes
+    ) -> None:
         listener = probes.listener
-        await probes.update(installed)
+        await probes.update(installed, judge)
         if probes.responses and not _is_well_known_tls_port(listener.port):
             protocol = probes.target.protocol if probes.leaves_by_name else None  # None: the port has no TLS
             self._protocols[listener.service, listener.endpoint] = listener.processes, protocol

@@ -367,7 +367,7 @@ class DeploymentVerifier:
                 retry_timeout=retry_timeout,
                 neighbors=neighbors,
                 trust=await load_trust_store(common.certificate_dir),
-                confirm=certificate.identity in changed or bool(known.check_failures),
+                confirm=certificate.identity in changed or bool(known.check_failures) or known.check_lacks_chain,
                 now=now,
             )
 

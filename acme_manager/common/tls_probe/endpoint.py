@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
+from collections.abc import Collection
 from functools import partial
 from ipaddress import ip_address
 from itertools import chain, zip_longest
@@ -12,8 +13,10 @@ import trio
 
 from acme_manager.common.net.errors import iter_error_chain
 from acme_manager.common.tls_probe.advice import describe_endpoint_failure
-from acme_manager.common.tls_probe.handshake import fetch_served_certificate, is_ip_address
-from acme_manager.common.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, ProbeTimedOut, TlsUnavailable
+from acme_manager.common.tls_probe.handshake import is_ip_address
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.sampling import sample_address
+from acme_manager.common.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.common.util.concurrency import BurstLimiter, flatten_exception_group, map_concurrently
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
@@ -46,8 +49,13 @@ class EndpointProber:
         self._resolver_threads = trio.CapacityLimiter(2 * MAX_CONCURRENT_PROBES)
         self._bursts = BurstLimiter()
 
-    async def probe(self, endpoint: MonitoredEndpoint, policy: AddressPolicy) -> EndpointProbeReport:
-        """Return what each address serves. Failures are a part of the report."""
+    async def probe(
+        self, endpoint: MonitoredEndpoint, policy: AddressPolicy, confirmed: Collection[str] = ()
+    ) -> EndpointProbeReport:
+        """Return what each address serves. Failures are a part of the report.
+
+        `confirmed` has the SHA-256 fingerprints of the certificates for which one handshake is enough.
+        """
         if endpoint.starttls not in {"", *STARTTLS_PROTOCOLS}:
             return EndpointProbeReport(error=f"STARTTLS for '{endpoint.starttls}' needs a newer release")
         try:
@@ -58,7 +66,10 @@ class EndpointProber:
         except (OSError, ValueError) as error:
             return EndpointProbeReport(error=f"the name can't be resolved: {error}")
         selected = addresses[:MAX_ADDRESSES_PER_ENDPOINT]
-        reports = await map_concurrently(partial(self._probe_address, endpoint, policy), selected)
+        reports_by_address = await map_concurrently(partial(self._probe_address, endpoint, policy, confirmed), selected)
+        # Each address gets a place in the report before any address gets a second place.
+        turns = chain.from_iterable(zip_longest(*reports_by_address))
+        reports = [report for report in turns if report is not None][:MAX_ADDRESSES_PER_ENDPOINT]
         return EndpointProbeReport(addresses=tuple(reports), omitted_addresses=len(addresses) - len(selected))
 
     async def resolve(self, host: str) -> set[IpAddress]:
@@ -73,12 +84,13 @@ class EndpointProber:
         return {ip_address(socket_address[0]) for *_, socket_address in address_infos}
 
     async def _probe_address(
-        self, endpoint: MonitoredEndpoint, policy: AddressPolicy, address: IpAddress
-    ) -> AddressProbeReport:
+        self, endpoint: MonitoredEndpoint, policy: AddressPolicy, confirmed: Collection[str], address: IpAddress
+    ) -> list[AddressProbeReport]:
+        """Return a report for each chain that an address serves, or one report with the error."""
         await self._bursts.wait_for_turn()
         refusal = policy.explain_refusal(address)
         if refusal:
-            return AddressProbeReport(error=refusal, skipped=True)
+            return [AddressProbeReport(error=refusal, skipped=True)]
         target = ProbeTarget(
             host=str(address), port=endpoint.port, protocol=endpoint.starttls, min_timeout=_HANDSHAKE_TIMEOUT_SECONDS
         )
@@ -86,20 +98,26 @@ class EndpointProber:
         describe_failure = partial(describe_endpoint_failure, target, endpoint.requested_name)
         timeout = _ADDRESS_TIMEOUT_SECONDS + (_SMTP_GREETING_DELAY_SECONDS if endpoint.starttls == "smtp" else 0)
         try:
-            with trio.fail_after(timeout):
-                leaf = await fetch_served_certificate(target, endpoint.requested_name)
-        except trio.TooSlowError:
-            return report(error=describe_failure(ProbeTimedOut(f"no answer within {timeout:.0f} s")))
+            sample = await sample_address(
+                target,
+                endpoint.requested_name,
+                needs_series=lambda answer: answer[0].fingerprint.hex() not in confirmed,
+                answer_timeout=timeout,
+            )
         except (TlsUnavailable, ProbeInconclusive) as error:
             if address.version == 6 and _is_missing_route(error):
-                return report(error=_NO_IPV6_ROUTE, skipped=True)
-            return report(error=describe_failure(error))
+                return [report(error=_NO_IPV6_ROUTE, skipped=True)]
+            return [report(error=describe_failure(error))]
         except UNREADABLE_X509:
-            return report(error="the certificate can't be parsed")
-        pem = leaf.pem + leaf.chain_pem
-        if len(pem) > MAX_CHAIN_CHARACTERS:
-            return report(error=f"the chain is larger than {MAX_CHAIN_CHARACTERS // 1024} KiB")
-        return report(chain=pem)
+            return [report(error="the certificate can't be parsed")]
+        return [_build_chain_report(target.host, leaf) for answer in sample.answers for leaf in answer]
+
+
+def _build_chain_report(address: str, leaf: LeafCertificate) -> AddressProbeReport:
+    pem = leaf.pem + leaf.chain_pem
+    if len(pem) > MAX_CHAIN_CHARACTERS:
+        return AddressProbeReport(address=address, error=f"the chain is larger than {MAX_CHAIN_CHARACTERS // 1024} KiB")
+    return AddressProbeReport(address=address, chain=pem)
 
 
 def _alternate_families(addresses: set[IpAddress]) -> list[IpAddress]:

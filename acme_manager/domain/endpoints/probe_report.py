@@ -1,13 +1,25 @@
-"""What the server or an agent has seen at an endpoint, before the server evaluates it."""
+"""The checks that an agent should make, and what a check has seen at an endpoint before the server evaluates it."""
 
 from __future__ import annotations
 
 import attrs
+import msgspec
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 
 MAX_ADDRESSES_PER_ENDPOINT = 16
 MAX_CHAIN_CHARACTERS = 56 * 1024  # the chains of all addresses fit into one request
+
+
+class DueChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The endpoints that an agent should check now, by ID, the longest due first.
+
+    `confirmed` has, by ID, the SHA-256 fingerprints of the certificates for which one handshake is enough.
+    """
+
+    endpoints: dict[str, MonitoredEndpoint]
+    confirmed: dict[str, list[str]] = {}
 
 
 @attrs.frozen(kw_only=True)
@@ -27,7 +39,7 @@ class AddressProbeReport:
 class EndpointProbeReport:
     """The results for up to 16 addresses of an endpoint, or the `error` of the name resolution.
 
-    `omitted_addresses` is the number of further addresses.
+    `omitted_addresses` is the number of further addresses. An address that serves several chains has several results.
     """
 
     addresses: tuple[AddressProbeReport, ...] = ()

@@ -114,6 +114,14 @@ class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return [result.certificate for result in self.addresses if result.certificate is not None]
 
     @property
+    def confirmed_fingerprints(self) -> list[str]:
+        """The certificates that need no series of handshakes: none after a problem, or if an address had two chains."""
+        addresses = [result.address for result in self.addresses if result.certificate is not None]
+        if self.problems or len(set(addresses)) < len(addresses):
+            return []
+        return sorted({certificate.sha256 for certificate in self.certificates})
+
+    @property
     def expires_at(self) -> int | None:
         """When the first of the served certificates expires."""
         return min((certificate.not_after for certificate in self.certificates), default=None)

@@ -21,8 +21,9 @@ from acme_manager.agent.files import install as installer
 from acme_manager.agent.files.layout import CertificatePaths
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.agent.verification import port_probes, services
+from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
@@ -155,7 +156,7 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     assert host.counted("client_deletions_held_back") == 1
     available.write_text(f"# {line}ssl_certificate {host.certificates}/{NAME}.crt.pem;\n")
     leaf = LeafCertificate.from_certificate(x509.load_pem_x509_certificate(host.text(f"{NAME}.crt").encode()))
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", AsyncMock(return_value=leaf))
+    monkeypatch.setattr(sampling, "fetch_served_certificate", AsyncMock(return_value=leaf))
     with monkeypatch.context() as here:
         here.setattr(
             services,
@@ -176,7 +177,7 @@ async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion
     leaf = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
     older_leaf = replace(leaf, begins=leaf.begins - timedelta(hours=1))
     listener = TcpListener(LocalServiceId(), "caddy", "127.0.0.1", 443, frozenset())
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", AsyncMock(return_value=older_leaf))
+    monkeypatch.setattr(sampling, "fetch_served_certificate", AsyncMock(return_value=older_leaf))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
     await host.run()
     host.configure(WWW)
@@ -241,7 +242,7 @@ async def test_old_and_new_files_of_a_certificate_renamed_without_uid_are_report
     await host.run()
     leaf = LeafCertificate.from_pem_chain(host.text("old.crt") + host.text("old.ca.crt"))
     listener = TcpListener(LocalServiceId(), "caddy", "127.0.0.1", 443, frozenset())
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", AsyncMock(return_value=leaf))
+    monkeypatch.setattr(sampling, "fetch_served_certificate", AsyncMock(return_value=leaf))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
     stored = host.server.stored.pop("old")
     host.server.stored[new_name] = attrs.evolve(stored, certificate=replace(stored.certificate, name=new_name))

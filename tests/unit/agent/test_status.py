@@ -15,8 +15,9 @@ from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.tables import build_status_row, print_certificate_table
-from acme_manager.agent.verification import port_probes, services, verifier
+from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
@@ -38,7 +39,7 @@ def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch, port: i
     listener = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", port, frozenset())
     served = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", AsyncMock(return_value=served))
+    monkeypatch.setattr(sampling, "fetch_served_certificate", AsyncMock(return_value=served))
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
 
 

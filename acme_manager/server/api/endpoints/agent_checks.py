@@ -14,6 +14,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import (
     MAX_ADDRESSES_PER_ENDPOINT,
     MAX_CHAIN_CHARACTERS,
+    DueChecksResponse,
     EndpointProbeReport,
 )
 from acme_manager.domain.hosts.host_report import validate_host_name
@@ -35,12 +36,6 @@ class DueChecksQuery(msgspec.Struct, frozen=True, kw_only=True):
     host: Annotated[str, Meta(description="The name under which the calling agent reports")] = ""
 
 
-class DueChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The endpoints that an agent should check now, by ID, the longest due first."""
-
-    endpoints: dict[str, MonitoredEndpoint]
-
-
 @routes.get("")
 @describe_route({200: DueChecksResponse}, query=DueChecksQuery, problems=(400, 401, 403, 503))
 async def list_due_checks() -> Response:
@@ -51,9 +46,11 @@ async def list_due_checks() -> Response:
     caller = require_agent_token()
     host = parse_query(DueChecksQuery).host
     validate_host_name(host)
-    due = current_services().endpoints.checker.list_due_for_agent(caller.username, host)
+    checker = current_services().endpoints.checker
+    due = checker.list_due_for_agent(caller.username, host)
     endpoints = {endpoint.id: endpoint for endpoint in due if _may_check(caller, endpoint)}
-    return json_response(DueChecksResponse(endpoints=endpoints))
+    confirmed = {endpoint.id: checker.get_state(endpoint).confirmed_fingerprints for endpoint in endpoints.values()}
+    return json_response(DueChecksResponse(endpoints=endpoints, confirmed=confirmed))
 
 
 @routes.post("/<id>")

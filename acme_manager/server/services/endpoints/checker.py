@@ -99,7 +99,7 @@ class EndpointChecker:
         """Check an endpoint, or make the endpoint due if an agent checks it. Also raises RateLimited."""
         with self._budget.admit_manual_check(endpoint.owner):
             if endpoint.agent:
-                state = self._get_state(endpoint)
+                state = self.get_state(endpoint)
                 due_at = min(state.due_at, self._get_unix_seconds())
                 self._registry.results.put(endpoint.key, replace(state, due_at=due_at))
             else:
@@ -109,7 +109,7 @@ class EndpointChecker:
         """On any node, return the endpoints that a host's agent should check now, the longest due first."""
         now = self._get_unix_seconds()
         endpoints = self._registry.endpoints.records_of_owner(owner)
-        states = {endpoint: self._get_state(endpoint) for endpoint in endpoints if endpoint.agent == host}
+        states = {endpoint: self.get_state(endpoint) for endpoint in endpoints if endpoint.agent == host}
         due = (endpoint for endpoint, state in states.items() if state.is_due(now))
         return sorted(due, key=lambda endpoint: states[endpoint].due_at)
 
@@ -127,13 +127,15 @@ class EndpointChecker:
 
     async def _check_if_still_due(self, endpoint: MonitoredEndpoint) -> None:
         is_unchanged = self._registry.endpoints.get(endpoint.key) == endpoint
-        if is_unchanged and self._get_state(endpoint).is_due(self._get_unix_seconds()):
+        if is_unchanged and self.get_state(endpoint).is_due(self._get_unix_seconds()):
             await self._check(endpoint)
 
     async def _check(self, endpoint: MonitoredEndpoint) -> None:
-        await self._recorder.record(endpoint, await self._prober.probe(endpoint, self.address_policy))
+        confirmed = self.get_state(endpoint).confirmed_fingerprints
+        await self._recorder.record(endpoint, await self._prober.probe(endpoint, self.address_policy, confirmed))
 
-    def _get_state(self, endpoint: MonitoredEndpoint) -> EndpointState:
+    def get_state(self, endpoint: MonitoredEndpoint) -> EndpointState:
+        """Return the result of an endpoint's last check; an empty state before the first check."""
         return self._registry.states.get(endpoint.key) or EndpointState()
 
     def _get_unix_seconds(self) -> int:

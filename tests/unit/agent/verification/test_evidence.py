@@ -15,9 +15,10 @@ import trio
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.agent.verification import port_probes, probe, services, verifier
+from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
 from tests.unit.agent.harness import Host, host
@@ -91,8 +92,7 @@ class Machine:
 def machine(host: Host, monkeypatch: pytest.MonkeyPatch) -> Machine:
     machine = Machine(host)
     monkeypatch.setattr(services, "find_tcp_listeners", machine.list_listeners)
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", machine.handshake)
-    monkeypatch.setattr(probe, "fetch_served_certificate", machine.handshake)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", machine.handshake)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     return machine
 
@@ -234,7 +234,7 @@ async def test_check_sends_the_proxy_header_that_a_local_site_expects(machine: M
             raise TlsHandshakeRefused("no answer: Connection reset by peer")
         return machine.installed
 
-    monkeypatch.setattr(probe, "fetch_served_certificate", handshake)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", handshake)
     monkeypatch.setattr(HostSites, "get_sites_at", lambda *_: port)
     assert await machine.verify() == "failure"
     port.proxy_protocol = True
@@ -315,7 +315,7 @@ async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machin
         async def select_by_name(_target, name, *_) -> LeafCertificate:
             return separate if name in separate.names else machine.installed
 
-        monkeypatch.setattr(port_probes, "fetch_served_certificate", select_by_name)
+        monkeypatch.setattr(sampling, "fetch_served_certificate", select_by_name)
     else:
         next(machine.host.certificates.glob(f"{EVIDENCE_FILE_PREFIX}*")).unlink()
     assert await machine.verify() == "deployed"

@@ -11,7 +11,7 @@ from cryptography import x509
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from acme_manager.agent.verification import port_probes, services
+from acme_manager.agent.verification import services
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
@@ -20,6 +20,7 @@ from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
@@ -92,7 +93,7 @@ class Host:
 def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     made = Host()
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: made.listeners)
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", made.probe)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", made.probe)
     monkeypatch.setattr(services, "locate_sites", made.locate_sites)
     monkeypatch.setattr(services, "has_been_reloaded", lambda listener: listener not in made.listeners)
     return made
@@ -344,7 +345,7 @@ async def test_site_that_is_removed_during_the_probes_is_no_outage(host: Host, m
 
     host.site_names[443] = {SHOP, "blog.example.test"}
     host.serve(NGINX, 443, **{"": named("other.test"), "blog.example.test": WILDCARD})
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", reload_and_answer)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", reload_and_answer)
     assert await conclude(host, WILDCARD) == ("deployed", "")
 
 
@@ -378,7 +379,7 @@ async def test_port_that_times_out_behind_another_port_is_probed_again(host: Hos
             await trio.sleep_forever()
         return await host.probe(target, *arguments)
 
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", prefer_first_port)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", prefer_first_port)
     host.serve(DOVECOT, 143, **{"": certificate})
     host.serve(DOVECOT, 993, **{"": certificate})
     host.sights.record_file_read(DOVECOT, "ours")
@@ -395,7 +396,7 @@ async def test_hanging_port_gets_at_most_one_extra_probe(
             await trio.sleep_forever()
         return served
 
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", hang_on_second_port)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", hang_on_second_port)
     host.serve(neighbor, 143, **{"": SHOP_RSA})
     host.serve(DOVECOT, 993, **{"": SHOP_RSA})
     host.sights.record_file_read(DOVECOT, "ours")

@@ -12,8 +12,9 @@ from cryptography import x509
 
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.agent.verification import port_probes, services, verifier
+from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.harness import Host, host
 from tests.unit.agent.verification.scripted_server import context, server
@@ -58,7 +59,7 @@ async def test_outdated_service_is_reported_in_every_output(host: Host, monkeypa
     assert (await host.run()).exit_code == OK
     served.append(host.text("ca/mail.example.com.crt"))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", fetch_served)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
@@ -98,7 +99,7 @@ async def test_agent_without_certificates_reports_discoveries_until_disabled(
         return LeafCertificate.from_certificate(make_certificate("blog", "blog"))
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", fetch_served)
     for common, number in (("{look: false}", 0), ("{cmd_enabled: true}", 1)):
         host.write(f"common: {common}\n")
         ran = await host.run()
@@ -138,7 +139,7 @@ async def test_verification_and_discovery_are_switched_separately(
         )
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [dovecot, nginx])
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", fetch_served)
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, **settings)
     result = await host.run()
 
@@ -190,7 +191,7 @@ async def test_failed_reload_is_retried(host: Host, monkeypatch: pytest.MonkeyPa
     await runner.plan_and_apply()
     served = file.read_bytes()
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", fetch_served)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     monkeypatch.setattr(verifier, "run_hook_command", reload)
     monkeypatch.setattr(verifier, "get_reload_instruction", AsyncMock(return_value="systemctl reload dovecot"))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.agent.verification import port_probes, services, sites
+from acme_manager.agent.verification import services, sites
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.coverage import GapKind, find_gaps_in_configurations
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
@@ -18,6 +18,7 @@ from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, Directive, Site, SiteAddress
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.target import ProbeTarget
 from tests.unit.agent.verification.samples import NGINX, NOW, SHOP, WILDCARD, named
 
@@ -131,7 +132,7 @@ async def verify(monkeypatch: pytest.MonkeyPatch, host: sites.HostSites, leaves_
     monkeypatch.setattr(services, "find_tcp_listeners", list)
     monkeypatch.setattr(services, "locate_sites", lambda *_: host)
     monkeypatch.setattr(services, "has_been_reloaded", lambda _: False)
-    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", fetch)
     prober = services.LocalServiceProber()
     observations = await prober.probe_services(InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
     return await combine_observations_into_result(

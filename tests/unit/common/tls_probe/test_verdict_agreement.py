@@ -19,6 +19,7 @@ from acme_manager.agent.destinations import delivery
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.certificates.keys import hash_pem_text, key_to_pem, parse_leaf_certificate
@@ -72,6 +73,11 @@ CASES = {
     "intermediate with another key": Case(VerdictCode.CHAIN_INCOMPLETE, (make_ca("Issuer", UPPER), UPPER)),
     "expired second intermediate": Case(VerdictCode.CHAIN_EXPIRED, (ISSUER, EXPIRED_UPPER)),
     "expired leaf": Case(VerdictCode.EXPIRED, leaf=ISSUER.issue(NAME, end=LONG_AGO)),
+    "one of three servers lacks a CA": Case(VerdictCode.CHAIN_INCOMPLETE, (ISSUER,), healthy_servers=2),
+    "one of three servers has expired": Case(
+        VerdictCode.EXPIRED, leaf=ISSUER.issue(NAME, end=LONG_AGO), healthy_servers=2
+    ),
+    "servers with different valid chains": Case(VerdictCode.OK, (ISSUER, UPPER, ROOT), healthy_servers=1),
     "other name": Case(VerdictCode.WRONG_NAME, leaf=ISSUER.issue("other.example.com")),
 }
 
@@ -205,6 +211,8 @@ async def test_all_observers_reach_the_same_verdict(
 ) -> None:
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     monkeypatch.setattr(delivery, "RELOAD_WAIT_SECONDS", 0)
+    monkeypatch.setattr(sampling, "_HANDSHAKES_PER_SERVER", case.healthy_servers)  # enough if servers take turns
+    monkeypatch.setattr(sampling, "_SERIES_TIMEOUT_SECONDS", 60)
     is_valid = case.code is VerdictCode.OK
     tls = context()
     tls.minimum_version = ssl.TLSVersion.TLSv1_3  # a second key type then needs the handshake program

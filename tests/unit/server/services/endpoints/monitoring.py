@@ -89,7 +89,7 @@ async def open_monitor(**options: Any) -> AsyncIterator[Monitor]:
     network = SimulatedNetwork({"127.0.0.1": issue_chain()})
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("acme_manager.common.tls_probe.endpoint.EndpointProber.resolve", network.resolve)
-        patch.setattr("acme_manager.common.tls_probe.endpoint.fetch_served_certificate", network.fetch)
+        patch.setattr("acme_manager.common.tls_probe.sampling.fetch_served_certificate", network.fetch)
         patch.setattr("acme_manager.server.services.endpoints.trust.read_system_roots", lambda: [ROOT.certificate])
         async with open_api(**{"common": LOOPBACK_CONFIG, "clock": MovableClock(), **options}) as api:
             yield Monitor(api, network)

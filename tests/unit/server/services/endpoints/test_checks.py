@@ -155,7 +155,7 @@ async def test_name_that_moves_outside_the_allowed_networks_is_neither_contacted
         result = await monitor.send("POST", f"endpoints/{endpoint['id']}/check")
         assert "outside the allowed networks" in result["error"]
         assert "127.0.1.1" not in str(result)
-        assert [target.host for target in monitor.network.connections] == ["127.0.0.1"]
+        assert {target.host for target in monitor.network.connections} == {"127.0.0.1"}
 
 
 async def test_development_server_allows_only_loopback() -> None:
@@ -486,7 +486,18 @@ async def test_endpoint_with_a_problem_is_checked_once_soon_after_a_renewal() ->
         monitor.network.connections.clear()
         for _ in range(3):
             await monitor.run_checks(minutes=3)
-        assert len(monitor.network.connections) == 1
+        assert len(monitor.network.connections) == 21, "one check with a series of handshakes"
+
+
+async def test_series_of_handshakes_is_made_only_for_a_new_certificate() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add()
+        for _ in range(2):
+            monitor.network.servers["127.0.0.1"] = issue_chain()
+            for handshakes in (21, 1):
+                monitor.network.connections.clear()
+                await monitor.run_checks(hours=1)
+                assert len(monitor.network.connections) == handshakes
 
 
 async def test_expiry_between_two_checks_is_in_the_past_tense() -> None:
