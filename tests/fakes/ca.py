@@ -31,6 +31,9 @@ from acme_manager.domain.certificates.keys import load_der_csr
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.server.acme_server.lineage import extract_serial_from_ari_id
+from tests.fakes.hierarchy import make_ca, to_pem
+
+_UPPER_CA = make_ca("Memory Upper CA", make_ca("Memory Root"))  # chains have two intermediates, as at Let's Encrypt
 
 
 class MemoryCa:
@@ -186,18 +189,19 @@ class MemoryCa:
                 [x509.UniformResourceIdentifier(self.crl_url)], None, None, None
             )
             leaf = leaf.add_extension(x509.CRLDistributionPoints([distribution_point]), critical=False)
-        root = (
+        issuer = (
             x509.CertificateBuilder()
             .subject_name(self.name)
-            .issuer_name(self.name)
+            .issuer_name(_UPPER_CA.certificate.subject)
             .public_key(self._key.public_key())
             .serial_number(1)
             .not_valid_before(datetime(2020, 1, 1, tzinfo=UTC))
             .not_valid_after(self.own_end)
-            .sign(self._key, hashes.SHA256())
+            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .sign(_UPPER_CA.key, hashes.SHA256())
         )
         signed = leaf.sign(self._key, hashes.SHA256())
-        return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in (signed, root))
+        return to_pem(signed, issuer, _UPPER_CA.certificate)
 
 
 def fits(private_key: str, leaf: x509.Certificate) -> bool:

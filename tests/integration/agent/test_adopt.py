@@ -32,7 +32,7 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         dns = await enter(
             bind(tmp_path, {"example.test": "zonesub TXT"}, records={"example.test": [f"www A {ADDRESS}"]})
         )
-        ca = await enter(pebble(tmp_path, dns=dns.at, http_port=80, chain_length=2))
+        ca = await enter(pebble(tmp_path, dns=dns.at, http_port=80))
         bao = await enter(openbao(tmp_path))
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "kvring"}
         server = await enter(node(tmp_path, bao=bao, issuers={"ca": issuer}, dns=dns))

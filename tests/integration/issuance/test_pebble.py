@@ -84,7 +84,7 @@ async def test_order_reports_steps_and_saves_records_before_writing_them(tmp_pat
     assert issued.url.startswith("https://localhost:")
     leaf, rest = split_chain(issued.chain)
     assert leaf + rest == issued.chain
-    assert rest.count("BEGIN CERTIFICATE") == 1
+    assert rest.count("BEGIN CERTIFICATE") == 2
 
 
 async def test_wildcard_and_apex_share_a_certificate(tmp_path: Path) -> None:

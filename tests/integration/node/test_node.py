@@ -118,7 +118,7 @@ async def check_name_and_key_types(site: Site, client: httpx.AsyncClient) -> Non
             key = load_pem_private_key(certificate["private_key"].encode(), None)
             encoding = Encoding.DER, PublicFormat.SubjectPublicKeyInfo
             assert key.public_key().public_bytes(*encoding) == leaf(certificate).public_key().public_bytes(*encoding)
-            assert certificate["cert"].count("BEGIN CERTIFICATE") == 2
+            assert certificate["cert"].count("BEGIN CERTIFICATE") == 3
 
             path = f"/api/v1/certificate/{name}"
             async with (

@@ -75,7 +75,7 @@ async def pebble(
     validity: int = 90 * 86400,
     authz_reuse: int = 0,
     alternate_roots: int = 0,
-    chain_length: int = 1,
+    chain_length: int = 2,
     always_valid: bool = False,
 ) -> AsyncIterator[Pebble]:
     """Start Pebble without its artificial pauses.

@@ -18,7 +18,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
@@ -39,7 +38,7 @@ from acme_manager.domain.certificates.certificate import (
     certificate_from_json,
     certificate_to_json,
 )
-from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import build_x509_name, hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_go_time
 from tests.fakes.storage import MemoryStorage
@@ -174,12 +173,14 @@ class Server:
         if self.slow:
             raise OrderInProgress("the CA is still working on it")
         self.issued += 1
-        ca, root = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]) for common_name in ("CA", "Root"))
+        ca, upper_ca, root = map(build_x509_name, ("CA", "Upper CA", "Root"))
         request = x509.load_pem_x509_csr(base64.b64decode(params["csr"]))
         certificate = self._signed(request.subject, request.public_key(), ca, request.extensions)
-        intermediate = self._signed(ca, self._key.public_key(), root)
+        chain = self._signed(ca, self._key.public_key(), upper_ca) + self._signed(
+            upper_ca, self._key.public_key(), root
+        )
         if params.get("bundle"):
-            certificate += intermediate
+            certificate += chain
         return StoredCertificate(
             certificate=certificate_from_json(
                 {
@@ -192,7 +193,7 @@ class Server:
                 }
             ),
             cert=certificate,
-            ca_issuer=intermediate,
+            ca_issuer=chain,
         )
 
     def _signed(

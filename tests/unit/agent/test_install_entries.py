@@ -103,7 +103,7 @@ async def test_entry_decides_about_the_chain(host: Host, on_server: bool) -> Non
         host.configure(INSTALL | setting)
         await run_actions(host)
         bundled = setting.get("bundle", on_server)
-        assert host.text("shared.crt").count("BEGIN") == 1 + bundled
+        assert host.text("shared.crt").count("BEGIN") == 1 + 2 * bundled
         assert bundled or host.text("shared.ca.crt")
         assert await run_actions(host) == ["keep"]
         (reported,) = host.server.reports[-1]["certificates"]
@@ -115,7 +115,7 @@ async def test_pull_only_request_adds_a_chain_but_never_removes_one(host: Host, 
     await issue(host, bundle=on_server)
     host.configure(REQUEST | {"bundle": not on_server})
     await run_actions(host, pull_only=True)
-    assert host.text("shared.crt").count("BEGIN") == 2
+    assert host.text("shared.crt").count("BEGIN") == 3
 
 
 @pytest.mark.parametrize("entries", [[], [REQUEST], [REQUEST | {"bundle": False}], [INSTALL]])

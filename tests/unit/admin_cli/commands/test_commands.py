@@ -107,7 +107,7 @@ async def test_administrator_downloads_keys(tmp_path, monkeypatch):
         await cli.run(download, expect=2)  # would overwrite the files
         assert len(cli.scene.harness.audit.recent_entries_for_action("key.download")) == 1
         key = (tmp_path / f"{DOMAIN}.key").read_bytes()
-        leaf, _ = x509.load_pem_x509_certificates((tmp_path / f"{DOMAIN}.crt").read_bytes())
+        leaf, _, _ = x509.load_pem_x509_certificates((tmp_path / f"{DOMAIN}.crt").read_bytes())
         assert leaf.public_key() == load_pem_private_key(key, None).public_key()
         assert is_private(f"{DOMAIN}.key")
         assert "PRIVATE" not in (tmp_path / f"{DOMAIN}.crt").read_text()

@@ -134,7 +134,7 @@ def test_certificate_argument_is_resolved(host: Host, capsys: pytest.CaptureFixt
     trio.run(host.run)
     subcommands = AgentSubcommands(runner=host.runner())
     assert trio.run(subcommands.run, "get", ["web"]) == 0
-    assert capsys.readouterr().out.count("BEGIN CERTIFICATE") == 2
+    assert capsys.readouterr().out.count("BEGIN CERTIFICATE") == 3
     assert trio.run(subcommands.run, "status", []) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[:3] for line in lines[:1]] == [["CERTIFICATE", "NAMES", "DAYS"]]

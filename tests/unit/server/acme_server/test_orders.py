@@ -62,7 +62,7 @@ async def test_a_client_gets_a_certificate_without_solving_a_challenge() -> None
         response, chain = await client.post(done["certificate"])
         assert response.headers["Content-Type"] == "application/pem-certificate-chain"
         assert names_in(chain) == {"www.example.com", "*.example.com"}
-        assert chain.count("BEGIN CERTIFICATE") == 2
+        assert chain.count("BEGIN CERTIFICATE") == 3
         assert len(server.harness.ca.placed) == 1
         ended = [{"issuer": "test", "outcome": outcome} for outcome in ("issued", "failed")]
         count = partial(server.harness.registry.get_sample_value, "acme_manager_acme_server_orders_total")

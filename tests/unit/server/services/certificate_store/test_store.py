@@ -109,8 +109,12 @@ async def test_unknown_certificate_is_not_found_and_storage_outage_is_reported()
 async def test_chain_is_returned_leaf_first(bundle: bool) -> None:
     async with open_harness() as harness:
         stored = await harness.certificates.request(ALICE, certificate_params(bundle=bundle))
-        leaf, root = await harness.certificates.get_chain(EXAMPLE)
-        assert (leaf.serial, leaf.names, root.subject) == (stored.certificate.serial, ("example.com",), "CN=Memory CA")
+        leaf, issuer, _ = await harness.certificates.get_chain(EXAMPLE)
+        assert (leaf.serial, leaf.names, issuer.subject) == (
+            stored.certificate.serial,
+            ("example.com",),
+            "CN=Memory CA",
+        )
 
 
 async def test_unreadable_chain_raises_a_clear_error() -> None:

@@ -128,9 +128,9 @@ async def test_the_chain_is_in_the_certificate_only_when_bundled() -> None:
     async with open_harness() as harness:
         bundled = await harness.certificates.request(ALICE, certificate_params(bundle=True))
         plain = await harness.certificates.request(ALICE, certificate_params(name="plain"))
-    assert bundled.cert.count("BEGIN CERTIFICATE") == 2
+    assert bundled.cert.count("BEGIN CERTIFICATE") == 3
     assert plain.cert.count("BEGIN CERTIFICATE") == 1
-    assert plain.ca_issuer.count("BEGIN CERTIFICATE") == bundled.ca_issuer.count("BEGIN CERTIFICATE") == 1
+    assert plain.ca_issuer.count("BEGIN CERTIFICATE") == bundled.ca_issuer.count("BEGIN CERTIFICATE") == 2
 
 
 async def test_certificate_truncated_to_ca_expiry_is_reported() -> None:
@@ -665,7 +665,7 @@ async def test_a_certificate_that_storage_refuses_is_neither_lost_nor_ordered_ag
             with pytest.raises(StorageUnavailable, match="has been issued, and will be stored"):
                 await harness.certificates.request(ALICE, certificate_params())
         copy = tmp_path / "alice/test/example.com.crt"
-        assert copy.read_text().count("BEGIN CERTIFICATE") == 2
+        assert copy.read_text().count("BEGIN CERTIFICATE") == 3
         harness.storage.down = None
         await trio.sleep(120)
         assert len(harness.ca.placed) == 1

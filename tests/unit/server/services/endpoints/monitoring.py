@@ -25,7 +25,8 @@ from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import MovableClock
 
 ROOT = make_ca("Root")
-INTERMEDIATE = make_ca("Intermediate", ROOT)
+UPPER_INTERMEDIATE = make_ca("Upper Intermediate", ROOT)
+INTERMEDIATE = make_ca("Intermediate", UPPER_INTERMEDIATE)
 SHOP = "shop.example.test"
 HANGS = "hangs"
 LOOPBACK_CONFIG = CommonConfig(
@@ -34,7 +35,7 @@ LOOPBACK_CONFIG = CommonConfig(
 
 
 def issue_chain(name: str = SHOP, **dates: Any) -> str:
-    return to_pem(INTERMEDIATE.issue(name, **dates), INTERMEDIATE.certificate)
+    return to_pem(INTERMEDIATE.issue(name, **dates), INTERMEDIATE.certificate, UPPER_INTERMEDIATE.certificate)
 
 
 @attrs.define

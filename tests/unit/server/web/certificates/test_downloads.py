@@ -61,7 +61,7 @@ async def test_owner_downloads_private_key_and_it_is_audited() -> None:
         assert await downloads(api) == [("token t-alice-read", "alice/test/example.com", 200)]
         combined = await alice.submit((await alice.get(PAGE)).form("certificate-key"), combined="on")
         assert combined.body.startswith(stored.private_key)
-        assert len(x509.load_pem_x509_certificates(combined.body.encode())) == 2
+        assert len(x509.load_pem_x509_certificates(combined.body.encode())) == 3
 
 
 async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
