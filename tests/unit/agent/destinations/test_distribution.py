@@ -37,6 +37,7 @@ NAME = "ca/fw.example.com"
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Verify devices immediately, without waiting for a reload."""
     monkeypatch.setattr(delivery, "RELOAD_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("acme_manager.common.tls_probe.sampling._HANDSHAKES_PER_SERVER", 0)  # a device is one server
 
 
 def configure(host: Host, *devices: Device, **more: Any) -> None:
