@@ -25,6 +25,7 @@ REQUIRED_OPTIONS = {
     "certificate rename": "renamed",
     "certificate update": "--label a=1",
     "endpoint add-certificate": "--no-wait",
+    "token extend": "--duration 1y",
     "token update": "--purpose tests",
 }
 

@@ -261,8 +261,8 @@ def show_token(session: Session, reference: str | None) -> None:
 def create_token(session: Session, /, name: str | None, duration: str | None, output: str, **settings: Any) -> None:
     """Create an API token, and print its secret once.
 
-    An agent token lasts until it is revoked, or as long as its team allows. The token can request certificates for the
-    names in --domain, and install the certificates in --install. Without these options, the token gets no certificates.
+    By default, an agent token lasts until it is revoked. The token can request certificates for the names in --domain,
+    and install the certificates in --install. Without these options, the token gets no certificates.
     """
     settings["scope"] = settings["scope"] or _choose_default_scopes(settings)
     if duration is None and not settings["machine"]:
