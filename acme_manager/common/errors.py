@@ -254,6 +254,10 @@ class NotAuthenticated(AccessDenied):
     """The caller could not be identified."""
 
 
+class SecretSuperseded(NotAuthenticated):
+    """The caller has sent an earlier secret of a valid token."""
+
+
 class TokenExpired(NotAuthenticated):
     """The caller has sent the newest secret of a token that has expired."""
 

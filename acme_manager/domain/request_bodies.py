@@ -155,7 +155,8 @@ class TokenParams:
 class ExtensionParams:
     """The body of POST `/api/v1/token/{token_id}/extend`.
 
-    `duration` is required: the new lifetime from now, such as `1y`. With an empty value, the token never expires.
+    `duration` is the new lifetime from now, such as `90d`. With an empty value, the token never expires. Without the
+    field, the lifetime is a year, or the team's maximum token lifetime if that is shorter.
     """
 
     duration: str = ""

@@ -20,7 +20,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from acme_manager.common.errors import NotAuthenticated, TokenExpired
+from acme_manager.common.errors import NotAuthenticated, SecretSuperseded, TokenExpired
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
@@ -401,17 +401,19 @@ def verify_token_secret(token: Token, secret: str, now: datetime) -> None:
         ) from error
     if not expired:
         return
-    if matching_hash != next(token.secret_hashes):
-        raise NotAuthenticated(
-            "token expired: a newer secret has superseded this secret. Ask an administrator for a new token"
-        )
-    raise TokenExpired(f"token expired: {describe_token_extension(token)}")
+    if matching_hash == next(token.secret_hashes):
+        raise TokenExpired(f"token expired: {describe_token_extension(token)}")
+    if has_token_expired(token, now):  # an agent tries its oldest secret last, and shows only that response
+        raise NotAuthenticated(f"token expired: {describe_token_extension(token)}, if the client has the newest secret")
+    raise SecretSuperseded(
+        "token expired: a newer secret has superseded this secret. Ask an administrator for a new token"
+    )
 
 
 def describe_token_extension(token: Token) -> str:
     """Return the advice for a client whose token has expired."""
     return (
-        f"ask an administrator to run 'acme-manager token extend {token.id} --duration 1y'. After an extension, this "
+        f"ask an administrator to run 'acme-manager token extend {token.id}'. After an extension, this "
         "client works again without a change"
     )
 

@@ -110,6 +110,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 32 | tokens can belong to a `machine`; older leaders would drop the field, and stop rotating an agent's secret |
 | 32 | teams can have `allow_lasting_tokens`; older leaders would ignore and drop the field |
 | 32 | host reports have `sender_times`, `former_senders` and `was_refused`; older leaders would drop these fields |
+| 32 | host reports and token uses record a superseded secret; older nodes would count that request as a use |
 | 32 | the notification history has `reminders_since` and `reminder_for`; older leaders would drop both |
 """
 

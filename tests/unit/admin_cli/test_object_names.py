@@ -25,7 +25,6 @@ REQUIRED_OPTIONS = {
     "certificate rename": "renamed",
     "certificate update": "--label a=1",
     "endpoint add-certificate": "--no-wait",
-    "token extend": "--duration 1y",
     "token update": "--purpose tests",
 }
 

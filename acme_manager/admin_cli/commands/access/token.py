@@ -451,15 +451,15 @@ def update_token(
     """,
 )
 @_token_argument
-@click.option("--duration", required=True, metavar="DURATION", help="The new lifetime from now, or 'never'.")
+@click.option("--duration", metavar="DURATION", help="The new lifetime from now, or 'never'. Default: up to 1y.")
 @dry_run_option
 @click.pass_obj
-def extend_token(session: Session, reference: str, duration: str) -> None:
+def extend_token(session: Session, reference: str, duration: str | None) -> None:
     """Give a token a later end date, also after the token has expired. Its secret stays the same."""
     client = session.admin_client
-    body = {"duration": encode_duration(duration)}
+    body = {} if duration is None else {"duration": encode_duration(duration)}
     token = find_token(client, reference)
-    new_end = f"{duration} from now" if body["duration"] else _NEVER
+    new_end = _NEVER if body.get("duration") == "" else f"{duration or 'up to 1y'} from now"
     confirm_update(session, f"Extend {_describe_token(token)}", yes=True, objects=[f"Expires: {new_end}"], impacts=())
     client.post(build_path("token", token["id"], "extend"), body)
     token = find_token(client, token["id"])

@@ -112,7 +112,7 @@ def audit_token_change(token: Token, old_token: Token | None = None) -> None:
         audit_ended_acme_accounts(token, old_token)
 
 
-async def extend_token_with_audit(token_id: str, duration: str) -> Token:
+async def extend_token_with_audit(token_id: str, duration: str | None) -> Token:
     """Extend a token, and record both dates in the audit log. Raises the errors of `Tokens.extend_token`."""
     tokens = current_services().access.tokens
     old_token = tokens.get_token(token_id)

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import EditConflict, InvalidRequest, Unavailable
+from acme_manager.common.errors import EditConflict, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.cluster import formats
@@ -374,9 +374,8 @@ async def extend_token(token_id: str) -> Response:
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
     params = await read_json_body(ExtensionParams, strict=True)
-    if "duration" not in await read_sent_field_names():
-        raise InvalidRequest("missing 'duration' parameter: send a lifetime such as 1y, or '' for no end", "duration")
-    return json_response(token_to_api_json(await extend_token_with_audit(token_id, params.duration)))
+    duration = params.duration if "duration" in await read_sent_field_names() else None
+    return json_response(token_to_api_json(await extend_token_with_audit(token_id, duration)))
 
 
 @routes.post("/<token_id>/restrict-reading")

@@ -19,6 +19,7 @@ from acme_manager.common.errors import (
     NotAuthenticated,
     RateLimited,
     ReadOnlyRole,
+    SecretSuperseded,
     TokenExpired,
     Unavailable,
     UserSuspended,
@@ -146,6 +147,9 @@ def authenticate_bearer(bearer: str) -> Token:
         if isinstance(refusal, TokenExpired):  # the secret proves that a client still depends on the token
             token_id, _ = decode_bearer_token(bearer)
             current_services().activity.fetches.record_token_use(token_id)
+        elif isinstance(refusal, SecretSuperseded):
+            token_id, _ = decode_bearer_token(bearer)
+            current_services().activity.fetches.record_superseded_secret(token_id)
         raise
 
 

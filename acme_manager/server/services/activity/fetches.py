@@ -57,6 +57,7 @@ _BATCH_INTERVAL_SECONDS = 10.0  # gives the leader time to see a node's previous
 KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its download
 MANUAL_DOWNLOAD_PROGRAM = "manual-download"  # recorded instead of the browser or the interactive CLI
 _OUTSIDE_API_PROGRAM = "outside API"  # for ACME clients and the web UI; no caller's program has a space
+_SUPERSEDED_SECRET_PROGRAM = "superseded secret"  # noqa: S105 not a secret
 
 
 class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -224,9 +225,21 @@ class CertificateFetchLog:
 
     def record_token_use_outside_api(self, token_id: str) -> None:
         """Record a use of a token by an ACME client or in the web UI, once a day. Never raises."""
+        self._record_token_event(token_id, _OUTSIDE_API_PROGRAM)
+
+    def record_superseded_secret(self, token_id: str) -> None:
+        """Record a refused request with an earlier secret of a token, once a day. Never raises."""
+        self._record_token_event(token_id, _SUPERSEDED_SECRET_PROGRAM)
+
+    def was_superseded_secret_sent(self, token_id: str, after: int) -> bool:
+        """Return True if an earlier secret of a token was refused after a time in Unix milliseconds."""
+        records = self._usage.table.get(token_id) or ()
+        return any(record.program == _SUPERSEDED_SECRET_PROGRAM and record.at > after for record in records)
+
+    def _record_token_event(self, token_id: str, program: str) -> None:
         if self._ring.get_data_format() >= formats.MACHINE_TOKENS:  # earlier releases would infer an API client
             now = to_unix_milliseconds(self._clock.now())
-            self._queue_record(token_id, CertificateFetch(by="", address="", program=_OUTSIDE_API_PROGRAM, at=now))
+            self._queue_record(token_id, CertificateFetch(by="", address="", program=program, at=now))
 
     def record_first_uses_after(self, restored_at: datetime) -> None:
         """Record each caller's first request after a restore of storage, however recent its previous request is."""
@@ -243,8 +256,8 @@ class CertificateFetchLog:
 
     def last_token_activity(self, token_id: str) -> datetime | None:
         """Return a token's last recorded use in any interface, give or take a day, however long ago that use was."""
-        uses = self._usage.table.get(token_id)
-        return uses[0].when if uses else None
+        records = self._usage.table.get(token_id) or ()
+        return next((record.when for record in records if record.program != _SUPERSEDED_SECRET_PROGRAM), None)
 
     def get_download_gap_end(self, certificate: Certificate | None) -> datetime | None:
         """Return the time before which downloads are unknown, or None if no download that still counts is lost."""
@@ -357,7 +370,8 @@ class CertificateFetchLog:
 
 
 def _find_last_api_use(records: Sequence[CertificateFetch]) -> datetime | None:
-    return next((record.when for record in records if record.program != _OUTSIDE_API_PROGRAM), None)
+    other_programs = {_OUTSIDE_API_PROGRAM, _SUPERSEDED_SECRET_PROGRAM}
+    return next((record.when for record in records if record.program not in other_programs), None)
 
 
 def _find_first_issuance(certificate: Certificate) -> int:

@@ -21,7 +21,8 @@ from acme_manager.domain.access.token import (
 )
 
 LIMITED_MACHINE_DAYS = 730
-"""The default lifetime of a machine token whose creator must give an end date, and of host tokens before format 32."""
+"""The longest lifetime of a machine token whose creator must give an end date, and of host tokens before format 32."""
+DEFAULT_EXTENSION_DAYS = 365
 LEGACY_HOST_SECRET_DAYS = 90
 """The lifetime of each secret of a host token before format 32."""
 
@@ -31,15 +32,23 @@ def allows_lasting_tokens(team: Team, origin: CredentialOrigin) -> bool:
     return not team.max_token_days and (origin.role is CreatorRole.ADMINISTRATOR or team.allow_lasting_tokens)
 
 
-def check_member_lifetime(team: Team, token: Token) -> None:
-    """Raise InvalidRequest if a token never expires, and a team member may therefore not obtain its secret."""
-    if token.expires != NEVER_EXPIRES or (token.machine and team.allow_lasting_tokens):
+def check_member_lifetime(team: Team, token: Token, now: datetime) -> None:
+    """Raise InvalidRequest if a token lasts so long that a team member may not obtain its secret."""
+    if token.machine and team.allow_lasting_tokens:
         return
-    raise InvalidRequest(
-        "a team's token must expire: in the token's form, enter a duration such as 90d in 'Valid for'. Only an "
-        "administrator can create or rotate a token that never expires, or allow that for the team's machines",
-        "duration",
-    )
+    if token.expires == NEVER_EXPIRES:
+        raise InvalidRequest(
+            "a team's token must expire: in the token's form, enter a duration such as 90d in 'Valid for'. Only an "
+            "administrator can create or rotate a token that never expires, or allow that for the team's machines",
+            "duration",
+        )
+    remaining = parse_token_expiry(token.expires) - now
+    if token.machine and not team.max_token_days and remaining > timedelta(days=LIMITED_MACHINE_DAYS):
+        raise InvalidRequest(
+            f"a team's machine token can be valid for at most {LIMITED_MACHINE_DAYS} days: enter a shorter duration in "
+            "'Valid for', or ask an administrator to allow lasting tokens for the team",
+            "duration",
+        )
 
 
 def extend_end_date(token: Token, end: datetime | None) -> Token:

@@ -62,6 +62,7 @@ from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
 from acme_manager.server.services.access.tokens.installs import apply_installs
 from acme_manager.server.services.access.tokens.lifetime import (
+    DEFAULT_EXTENSION_DAYS,
     LEGACY_HOST_SECRET_DAYS,
     LIMITED_MACHINE_DAYS,
     allows_lasting_tokens,
@@ -276,7 +277,7 @@ class Tokens:
         if has_token_expired(token, self._clock.now()):
             raise Conflict(
                 f"token '{token.id}' has expired, and this change would not extend it. An administrator can extend the "
-                f"token with 'acme-manager token extend {token.id} --duration 90d'. For a new secret, select Replace "
+                f"token with 'acme-manager token extend {token.id}'. For a new secret, select Replace "
                 "on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
             )
 
@@ -301,7 +302,7 @@ class Tokens:
         if old is None or old.token_hash != token.token_hash:  # the request may have begun before an offboarding
             self.reject_removed_creator(origin)
             if origin.role is CreatorRole.MEMBER:
-                check_member_lifetime(self._state.get_team(token.username), token)
+                check_member_lifetime(self._state.get_team(token.username), token, self._clock.now())
                 self.check_lifetime(token)
         if self.cluster_supports_format(formats.TOKEN_CREATORS):
             token = attrs.evolve(token, created_by=origin.creator)
@@ -351,11 +352,15 @@ class Tokens:
             await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def extend_token(self, token_id: str, duration: str) -> Token:
+    async def extend_token(self, token_id: str, duration: str | None) -> Token:
         """Make a token, also an expired token, valid for `duration` from now (empty: forever), with the same secret.
+
+        None means a year, or the team's maximum lifetime if that is shorter.
 
         Raises TokenNotFound, InvalidRequest, Conflict, AccessDenied, StorageUnavailable, StorageDenied.
         """
+        if duration is None:
+            duration = f"{self.cap_token_days(self.get_token(token_id).username, DEFAULT_EXTENSION_DAYS)}d"
         lifetime = parse_requested_lifetime(duration)
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)

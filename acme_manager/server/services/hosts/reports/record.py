@@ -60,6 +60,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     keeps_stream: bool = False  # the agent runs as a service, and has had an event stream
     disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
     was_refused: bool = False  # since this report, while the agent was probably running
+    sent_superseded_secret: bool = False  # since this report, as after the loss of the agent's folder
 
     @property
     def key(self) -> str:
@@ -226,6 +227,7 @@ def encode_host_report(host: HostReport) -> bytes:
             "keeps_stream",
             "disconnected_at",
             "was_refused",
+            "sent_superseded_secret",
         )
     }
     return json.dumps(
@@ -251,6 +253,7 @@ def _select_significant_part(host: HostReport) -> object:
         host.keeps_stream,
         host.disconnected_at,
         host.was_refused,
+        host.sent_superseded_secret,
         host.report.comparison_key,
     )
 

@@ -188,7 +188,8 @@ class HostReportRegistry:
             oldest_report_time = min(oldest_report_time, previous.sender_times.get(sender, previous.at))
             senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MAX_SENDERS_PER_HOST:]
             is_unchanged = (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders)
-            is_unchanged &= sender not in previous.former_senders and not previous.was_refused
+            is_unchanged &= sender not in previous.former_senders
+            is_unchanged &= not (previous.was_refused or previous.sent_superseded_secret)
             is_agent_back = bool(previous.disconnected_at) and all(visible)
             if is_unchanged and not is_agent_back and abs(new.at - oldest_report_time) < _REFRESH_INTERVAL_MS:
                 return

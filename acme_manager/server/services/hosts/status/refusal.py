@@ -1,7 +1,7 @@
 """Finds out whether the server refuses a host's agent.
 
-The answer follows from the tokens and from accepted reports. Refused requests are no evidence, because anybody who
-knows a token's ID can send them.
+The answer follows from the tokens and from accepted reports. A refused request counts only if it has a secret that the
+token once had, because anybody who knows a token's ID can send other requests.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class RefusalReason(enum.StrEnum):
 
 
 class Refusal(NamedTuple):
-    """The refusal of an agent's token. `since` is None for a revoked token, which has no record."""
+    """The refusal of an agent's token. `since` is None if no record says when the refusal began."""
 
     reason: RefusalReason
     token_id: str
@@ -76,6 +76,8 @@ def _check_token(host: HostReport, token_id: str, token: Token | None, now: date
     superseded_at = _find_end_of_old_secret(token, host.sender_times.get(token_id, host.at))
     if is_absent and superseded_at is not None and superseded_at <= now:
         return Refusal(RefusalReason.SUPERSEDED, token_id, superseded_at)
+    if is_absent and host.sent_superseded_secret:
+        return Refusal(RefusalReason.SUPERSEDED, token_id)
     if has_token_expired(token, now):
         return Refusal(RefusalReason.EXPIRED, token_id, parse_token_expiry(token.expires))
     return None

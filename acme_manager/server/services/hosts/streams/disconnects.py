@@ -4,7 +4,7 @@ The mark is part of the host's report, so it reaches every node and survives res
 never has a stream, so its host is never marked.
 
 A second mark says that the agent was refused. Between a token's extension and the agent's next run, only that mark
-shows that the reported CRLs are out of date.
+shows that the reported CRLs are out of date. A third mark says that the agent has lost its newest secret.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.refusal import find_refusal, is_refused_while_running
@@ -43,6 +44,7 @@ class DisconnectDetector:
     reports: HostReportRegistry
     state: ClusterState
     clock: Clock
+    fetches: CertificateFetchLog
 
     async def check_forever(self) -> None:
         """As the leader, check all hosts periodically. Never returns."""
@@ -70,8 +72,7 @@ class DisconnectDetector:
                 missed_checks[key] = previously_missed.get(key, 0) + 1
                 if missed_checks[key] > _MAX_MISSED_CHECKS:
                     updated = replace(host, disconnected_at=to_unix_milliseconds(self.clock.now()))
-            if self._needs_refusal_mark(host):
-                updated = replace(updated or host, was_refused=True)
+            updated = self._mark_refusal(updated or host) or updated
             if updated is not None and updates < _MAX_UPDATES_PER_CHECK:
                 updates += 1
                 with suppress(InvalidRequest):  # earlier releases accepted host names that can't be stored
@@ -80,6 +81,14 @@ class DisconnectDetector:
             with suppress(AcmeManagerError):  # the periodic run retries, and raises an alert
                 await self.reports.collection.flush()
         return missed_checks
+
+    def _mark_refusal(self, host: HostReport) -> HostReport | None:
+        """Return the report with a further mark for a refusal; None if no mark is missing."""
+        if not host.sent_superseded_secret and any(
+            self.fetches.was_superseded_secret_sent(token_id, after=host.at) for token_id in host.current_senders
+        ):
+            return replace(host, sent_superseded_secret=True)
+        return replace(host, was_refused=True) if self._needs_refusal_mark(host) else None
 
     def _needs_refusal_mark(self, host: HostReport) -> bool:
         if host.was_refused or not host.report.crls or not self.state.loaded.is_set():

@@ -47,6 +47,7 @@ def build_agent_streams(
         presence=streams.presence,
         reports=reports,
         clock=deps.clock,
+        fetches=activity.fetches,
     )
     deps.tasks.on_leader.add_loops(detector.check_forever)
     return streams

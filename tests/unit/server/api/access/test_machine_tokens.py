@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from datetime import timedelta
 
+import attrs
 import pytest
 
 from acme_manager.common.errors import InvalidRequest
@@ -119,6 +120,8 @@ async def test_member_gets_a_lasting_token_only_for_a_machine_of_an_allowed_team
             await tokens.replace_token(token_params(id=lasting.id), sent_fields={"machine"}, origin=MEMBER)
         if duration:
             with pytest.raises(InvalidRequest):
+                await tokens.create_token(attrs.evolve(params, duration="100y"), origin=MEMBER)
+            with pytest.raises(InvalidRequest):
                 await tokens.create_token(params, origin=MEMBER)
             with pytest.raises(InvalidRequest):
                 await tokens.rotate_secret(lasting.id, origin=MEMBER)
@@ -129,9 +132,9 @@ async def test_extension_is_audited_and_stays_within_the_team_limit():
         await api.services.access.teams.save_team("alice", Team(max_token_days=90))
         token = await post(api, "/token", AGENT | {"duration": "30d"}, 201)
         path = f"/token/{token['id']}/extend"
-        for body in ({}, {"duration": ""}, {"duration": "91d"}, {"duration": "29d"}, {"duration": "soon"}):
+        for body in ({"duration": ""}, {"duration": "91d"}, {"duration": "29d"}, {"duration": "soon"}):
             await post(api, path, body, 400)
-        extended = await post(api, path, {"duration": "90d"})
+        extended = await post(api, path, {})
         (entry,) = [
             entry for entry in await entries(api) if (entry["action"], entry["status"]) == ("token.extend", 200)
         ]

@@ -208,7 +208,7 @@ async def test_owners_do_not_see_each_other() -> None:
         ("Bearer " + base64.b64encode(b"t-alice-:wrong").decode(), "invalid token"),
         (
             "Bearer " + base64.b64encode(b"t-old-:s").decode(),
-            "token expired: ask an administrator to run 'acme-manager token extend t-old- --duration 1y'. After an "
+            "token expired: ask an administrator to run 'acme-manager token extend t-old-'. After an "
             "extension, this client works again without a change",
         ),
     ],

@@ -20,6 +20,7 @@ def run_detector(node):
     deps = node.api.harness.base
     presence = services.hosts.streams.presence
     detector = DisconnectDetector(
+        fetches=services.activity.fetches,
         state=deps.state,
         ring=deps.ring,
         presence=presence,

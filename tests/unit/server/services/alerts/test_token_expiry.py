@@ -81,6 +81,20 @@ class Site:
     async def find_alert(self, token: Token) -> Alert | None:
         return (await self.list_alerts()).get(f"token {token.id}")
 
+    async def check_hosts(self) -> None:
+        ring = self.harness.cluster
+        reports = self.harness.services.hosts.reports
+        detector = DisconnectDetector(
+            ring=ring,
+            presence=HostPresence(ring, reports),
+            reports=reports,
+            state=self.harness.state,
+            clock=self.clock,
+            fetches=self.harness.services.activity.fetches,
+        )
+        with trio.move_on_after(45):
+            await detector.check_forever()
+
     def disconnect(self) -> None:
         reports = self.harness.services.hosts.reports
         host = reports.all_reports()["alice/gate"]
@@ -163,18 +177,30 @@ async def test_extension_reports_no_crl_outage_before_the_agents_next_run(autoju
         token, bearer = await site.create_token()
         await site.report(bearer)
         await site.go_to_day(120)
-        ring = site.harness.cluster
-        reports = site.harness.services.hosts.reports
-        detector = DisconnectDetector(
-            ring=ring, presence=HostPresence(ring, reports), reports=reports, state=site.harness.state, clock=site.clock
-        )
-        with trio.move_on_after(45):
-            await detector.check_forever()
+        await site.check_hosts()
         await site.harness.tokens.extend_token(token.id, "")
         assert await site.read("health") == []
         await site.report(bearer)
         await site.go_to_day(140)
         assert [problem["kind"] for problem in await site.read("health")] == ["host"]
+
+
+async def test_agent_that_has_lost_its_rotated_secret_is_refused_instead_of_offline(autojump_clock):
+    async with open_site() as site:
+        token, original = await site.create_token("200d", machine="agent")
+        bearer = original
+        for day in (45, 46, 100):
+            await site.go_to_day(day)
+            _, bearer = await site.harness.tokens.renew_token(bearer)
+            await site.report(bearer)
+        await site.go_to_day(110)
+        for sent, is_refused in ((encode_bearer_token(token.id, "guess"), False), (original, True), (bearer, False)):
+            await site.report(sent)
+            await site.check_hosts()
+            (host,) = await site.read("hosts")
+            assert host["refused"] == is_refused
+        await site.go_to_day(201)
+        assert "token extend" in await site.call(original), "an agent shows the response to its oldest secret"
 
 
 async def test_refused_host_fails_with_its_certificate():
