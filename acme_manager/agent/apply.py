@@ -15,16 +15,17 @@ from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.link_repair import repair_links
 from acme_manager.agent.planning.model import PlanInput, PlannedStep, StepAction
-from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
+from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import DEPLOYMENT_BACKOFF
 from acme_manager.agent.steps.fetcher import CertificateFetcher
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider
-from acme_manager.agent.steps.model import OrderRetryState
+from acme_manager.agent.steps.model import OlderVersionRefused, OrderRetryState
 from acme_manager.agent.steps.orders import CertificateOrderer
 from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.hosts.facts import ManualStepCode
 from acme_manager.domain.times import format_approximate_duration
 
 _log = structlog.get_logger(__name__)
@@ -37,7 +38,18 @@ class PlannedStepResult(msgspec.Struct, frozen=True, kw_only=True):
 
     step: PlannedStep
     problem: str = ""
+    problem_code: ManualStepCode = ManualStepCode.OTHER
     order_pending: bool = False  # the CA is still issuing the certificate, which a later run fetches
+
+
+def _classify_error(step: PlannedStep, error: Exception) -> ManualStepCode:
+    if isinstance(error, OlderVersionRefused):
+        return ManualStepCode.OLDER_VERSION
+    # A rate limit or an unreachable CA makes the server unavailable for orders.
+    is_order_postponed = step.action in ORDERING_ACTIONS and isinstance(error, ServerUnavailable)
+    if is_order_postponed or isinstance(error, OrderFailed | KeyRefused):
+        return ManualStepCode.ORDER_FAILED
+    return ManualStepCode.OTHER
 
 
 @attrs.frozen(kw_only=True)
@@ -93,7 +105,9 @@ class PlanExecutor:
                 "To retry now, run:"
             )
             return PlannedStepResult(
-                step=step, problem=f"{retry_state.problem}; {retry_hint} systemctl reload acme-manager-client"
+                step=step,
+                problem=f"{retry_state.problem}; {retry_hint} systemctl reload acme-manager-client",
+                problem_code=ManualStepCode.ORDER_FAILED,
             )
         if step.identity in self._unrepaired_links:  # the step would not find the key that it was planned with
             return PlannedStepResult(
@@ -131,7 +145,7 @@ class PlanExecutor:
                 )
             elif isinstance(error, ServerRejectedRequest):
                 self.failed_orders.pop(step.identity, None)
-            return PlannedStepResult(step=step, problem=problem)
+            return PlannedStepResult(step=step, problem=problem, problem_code=_classify_error(step, error))
         self.failed_orders.pop(step.identity, None)
         if step.action is not StepAction.KEEP:
             _log.info("certificate operation completed", **log_fields, reason=step.reason)

@@ -39,7 +39,7 @@ from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
-from acme_manager.domain.hosts.host_report import FAILED_RELOAD_ERROR
+from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 
 _log = structlog.get_logger(__name__)
 _SERVER_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE, StepAction.CHANGE, StepAction.DELETE})

@@ -17,6 +17,7 @@ from acme_manager.agent.planning.model import (
     PlanInput,
     PlannedStep,
 )
+from acme_manager.domain.hosts.facts import ManualStepCode
 
 
 class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,10 +51,16 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
         }
 
     @property
-    def manual_actions(self) -> Mapping[str, str]:
-        """The problems that an administrator has to resolve, by certificate identity."""
+    def manual_actions(self) -> Mapping[str, tuple[ManualStepCode, str]]:
+        """The code and the reason of each problem that an administrator has to resolve, by certificate identity."""
         common = self.context.common
         configured = self.context.config.certificates_by_identity
         file_clashes = {} if common.certificate_dir is None else find_file_name_collisions(common, configured)
-        blocked = {step.identity: step.reason for step in self.steps if step.blocked}
-        return {**file_clashes, **self.failed_commands, **self.plan_input.stale_mount_reasons, **blocked}
+        actions = dict[str, tuple[ManualStepCode, str]]()
+        for code, reasons in (
+            (ManualStepCode.OTHER, file_clashes),
+            (ManualStepCode.RELOAD_FAILED, self.failed_commands),
+            (ManualStepCode.STALE_MOUNT, self.plan_input.stale_mount_reasons),
+        ):
+            actions |= {identity: (code, reason) for identity, reason in reasons.items()}
+        return actions | {step.identity: (step.reason_code, step.reason) for step in self.steps if step.blocked}

@@ -48,6 +48,7 @@ from acme_manager.agent.inspection import (
     add_safety_checks,
     inspect_installed_files,
 )
+from acme_manager.agent.manual_steps import build_general_step
 from acme_manager.agent.matching import complete_install_entries, list_followed_names, match_server_certificates
 from acme_manager.agent.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
@@ -82,9 +83,9 @@ from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import (
     HostReportSender,
+    add_manual_steps,
     build_host_report,
     get_reported_host_name,
-    sanitize_report_text,
 )
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
@@ -98,7 +99,7 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.hosts.host_report import MAX_UNDONE_ITEMS
+from acme_manager.domain.hosts.facts import ManualStep
 from acme_manager.domain.times import format_approximate_duration
 
 if TYPE_CHECKING:
@@ -416,11 +417,11 @@ class AgentRunner:
         await track_failed_requests(prepared, step_results)
         verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
         if not isinstance(prepared.plan_input.server, FailedServerQuery):
-            messages = await record_problems_and_warnings(
-                prepared, verification, problems, command_failed=bool(command_errors)
+            manual_steps = await record_problems_and_warnings(
+                prepared, verification, problems, step_results, command_failed=bool(command_errors)
             )
             with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
-                await self._send_host_report(prepared, verification, messages, deployed)
+                await self._send_host_report(prepared, verification, manual_steps, deployed)
         problems += not_served
         problems += hooks.nonfatal_errors
 
@@ -480,7 +481,7 @@ class AgentRunner:
         )
         if self.reporter.last or last_report.certificates or last_report.crls:
             async with self.open_server_client(config.common) as server_client:
-                report = attrs.evolve(last_report, undone=(sanitize_report_text(f"run failed: {reason}"),))
+                report = add_manual_steps(last_report, [build_general_step(f"run failed: {reason}")])
                 await self.reporter.send_report_if_due(server_client, report, unix_now)
 
     async def _deliver_to_destinations(self, prepared: PreparedRun) -> DeliveryPassResult:
@@ -553,10 +554,10 @@ class AgentRunner:
         self,
         prepared: PreparedRun,
         verification: DeploymentVerificationResult,
-        messages: Sequence[str],
+        manual_steps: Sequence[ManualStep],
         deployed: Collection[str],
     ) -> None:
-        """Send the server the installed and served certificates, this run's `messages`, and discovered certificates."""
+        """Send the server the installed and served certificates, the manual steps, and discovered certificates."""
         context = prepared.context
         plan_input = replace(prepared.plan_input, record=context.state_file.entries)
         if deployed or any(step.action is not StepAction.KEEP for step in prepared.steps):
@@ -566,7 +567,6 @@ class AgentRunner:
                     HostReportSender, inspect_installed_files, plan_input, timeout=math.inf
                 ),
             )
-        open_problems = [*(f"{identity}: {reason}" for identity, reason in prepared.manual_actions.items()), *messages]
         report = attrs.evolve(
             build_host_report(
                 get_reported_host_name(),
@@ -576,9 +576,9 @@ class AgentRunner:
                 addresses=verification.addresses,
             ),
             foreign=tuple(self.verifier.prober.unmanaged) if context.common.discover else (),
-            undone=tuple(map(sanitize_report_text, open_problems[:MAX_UNDONE_ITEMS])),
             crls=await self.trust_files.list_crls_for_report(context.common.certificate_dir),
         )
+        report = add_manual_steps(report, manual_steps)
         self.reporter.last = report
         await self.reporter.send_report_if_due(context.server_client, report, context.unix_now)
         if verification.discovery_complete:  # otherwise the server would forget the certificates that were missed

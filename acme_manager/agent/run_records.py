@@ -8,11 +8,13 @@ from functools import partial
 
 import attrs
 
+from acme_manager.agent.apply import PlannedStepResult
 from acme_manager.agent.config.model import InstallEntry
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.inspection import (
     absolute_config_path,
 )
+from acme_manager.agent.manual_steps import build_certificate_step, build_general_step
 from acme_manager.agent.matching import find_read_only_identities
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
@@ -26,6 +28,7 @@ from acme_manager.agent.server.report import (
 from acme_manager.agent.state.model import AgentState, ConfigListing
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.common.observability.recent_warnings import recent_warnings
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 
 CONFIGURATION_WARNING = "configuration warning"
 
@@ -101,10 +104,11 @@ async def record_problems_and_warnings(
     prepared: PreparedRun,
     verification: DeploymentVerificationResult,
     problems: Sequence[str],
+    step_results: Sequence[PlannedStepResult],
     *,
     command_failed: bool,
-) -> Sequence[str]:
-    """Store the problems and warnings of this run for `status`, and return them for the report."""
+) -> Sequence[ManualStep]:
+    """Store the problems and warnings of this run for `status`, and return all manual steps for the report."""
     logged = [
         entry
         for entry in recent_warnings.list_newest_first()
@@ -113,17 +117,40 @@ async def record_problems_and_warnings(
     recent_warnings.clear()
     warnings = [f"{entry.text}: {entry.about}" for entry in logged]
     warnings += [f"{CONFIGURATION_WARNING} about {entry.where}: {entry.message}" for entry in prepared.loaded.warnings]
-    warnings += [f"{name}: {result.message}" for name, result in verification.results.items() if result.lacks_chain]
+    warning_steps = list(map(build_general_step, warnings))
+    warning_steps += [
+        build_certificate_step(ManualStepCode.MISSING_CHAIN, identity, f"{identity}: {result.message}")
+        for identity, result in verification.results.items()
+        if result.lacks_chain
+    ]
+    actions = prepared.manual_actions
 
-    def without_manual_actions(messages: Sequence[str]) -> tuple[str, ...]:
-        return tuple(
-            message for message in messages if not any(reason in message for reason in prepared.manual_actions.values())
-        )
+    def without_manual_actions(steps: Sequence[ManualStep]) -> list[ManualStep]:
+        return [step for step in steps if not any(reason in step.message for _, reason in actions.values())]
 
-    problems = without_manual_actions(problems)
+    problem_steps = without_manual_actions(_build_problem_steps(problems, step_results))
+    warning_steps = without_manual_actions(warning_steps)
     record_last_run = partial(
-        attrs.evolve, problems=problems, warnings=without_manual_actions(warnings), command_failed=command_failed
+        attrs.evolve,
+        problems=tuple(step.message for step in problem_steps),
+        warnings=tuple(step.message for step in warning_steps),
+        command_failed=command_failed,
     )
     with suppress(OSError):  # a full disk is among the problems already
         await prepared.context.state_file.apply_change(record_last_run)
-    return *problems, *without_manual_actions(warnings)
+    action_steps = [
+        build_certificate_step(code, identity, f"{identity}: {reason}") for identity, (code, reason) in actions.items()
+    ]
+    return *action_steps, *problem_steps, *warning_steps
+
+
+def _build_problem_steps(problems: Sequence[str], step_results: Sequence[PlannedStepResult]) -> list[ManualStep]:
+    """Return a run's problems in their order, with the facts of the planned steps that have failed."""
+    failures = {
+        result.problem: build_certificate_step(
+            result.problem_code, result.step.identity, result.problem, result.step.action
+        )
+        for result in step_results
+        if result.problem
+    }
+    return [failures.get(problem) or build_general_step(problem) for problem in problems]

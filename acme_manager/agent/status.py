@@ -63,7 +63,8 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         verification = await runner.verifier.verify_deployments(
             context.config, prepared.identities_to_verify, context.server_time, failed_reloads=prepared.failed_commands
         )
-        to_do = {**prepared.manual_actions, _THIS_HOST: "; ".join(_list_host_problems(prepared))}
+        to_do = {identity: reason for identity, (_, reason) in prepared.manual_actions.items()}
+        to_do[_THIS_HOST] = "; ".join(_list_host_problems(prepared))
         crls = {
             trust_files_identity(crl.issuer): crl for crl in await find_most_urgent_crls(context.common.certificate_dir)
         }

@@ -35,6 +35,7 @@ from acme_manager.agent.planning.model import (
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.hosts.facts import ManualStepCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
@@ -57,7 +58,8 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
     if server_certificate is None and subject.entry:
         return subject.make_blocked_step(
             f"{NO_LONGER_ON_SERVER_REASON}. {format_retirement_advice(subject.identity)}. To resume renewals, "
-            "restore a deleted certificate, or run the install command from `acme-manager host add CERTIFICATE` here"
+            "restore a deleted certificate, or run the install command from `acme-manager host add CERTIFICATE` here",
+            ManualStepCode.NOT_LISTED,
         )
     if server_certificate is None and is_install_entry:
         return subject.make_blocked_step(

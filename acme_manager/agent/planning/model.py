@@ -16,6 +16,7 @@ from acme_manager.agent.config.model import (
 from acme_manager.agent.state.model import CertificateStateEntry, EntriesByIdentity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
+from acme_manager.domain.hosts.facts import ManualStepCode
 
 
 class StepAction(enum.StrEnum):
@@ -45,6 +46,7 @@ class PlannedStep(msgspec.Struct, frozen=True, kw_only=True):
     action: StepAction
     identity: str
     reason: str
+    reason_code: ManualStepCode = ManualStepCode.OTHER  # reported if the step is blocked
     configured: ConfiguredCertificate | None = None
     server_certificate: Certificate | None = None
     new_key: bool = False
@@ -138,9 +140,9 @@ class CertificatePlanInput(msgspec.Struct, frozen=True, kw_only=True):
         """Return a step that leaves this certificate unchanged."""
         return self.make_step(StepAction.KEEP, reason, **step_fields)
 
-    def make_blocked_step(self, reason: str) -> PlannedStep:
+    def make_blocked_step(self, reason: str, code: ManualStepCode = ManualStepCode.OTHER) -> PlannedStep:
         """Return a step for a change to this certificate that the agent must not make automatically."""
-        return self.make_keep_step(reason, blocked=True)
+        return self.make_keep_step(reason, reason_code=code, blocked=True)
 
 
 class OtherConfigStatus(enum.Enum):

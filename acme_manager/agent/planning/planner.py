@@ -32,6 +32,7 @@ from acme_manager.agent.planning.safety_checks import (
     block_if_other_host_affected,
     block_if_rolled_back,
 )
+from acme_manager.domain.hosts.facts import ManualStepCode
 
 _ACTION_ORDER = list(StepAction)
 
@@ -86,7 +87,9 @@ def draft_steps(plan_input: PlanInput) -> list[PlannedStep]:
             if not (identity in configured or identity in server or plan_input.find_other_config_listing(identity))
         )
         steps += [
-            plan_input.for_certificate(identity).make_step(StepAction.REMOVE, NO_LONGER_ON_SERVER_REASON)
+            plan_input.for_certificate(identity).make_step(
+                StepAction.REMOVE, NO_LONGER_ON_SERVER_REASON, reason_code=ManualStepCode.NOT_LISTED
+            )
             for identity in orphaned
         ]
     return [_retry_failed_backup(plan_input, step) for step in steps]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 from collections.abc import Mapping, Sequence
+from typing import Any
 
+import attrs
 import httpx
 import structlog
 
@@ -21,6 +24,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
 from acme_manager.domain.hosts import host_report
+from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds
 
 _log = structlog.get_logger(__name__)
@@ -28,6 +32,7 @@ _TRUNCATION_MARK = " [truncated]"
 
 _DISCOVERY_REPORT_INTERVAL_SECONDS = 86400.0
 _REPORT_INTERVAL_SECONDS = 3600.0  # the server counts a host as offline after a week without a report
+_MAX_BYTES_WITH_FACTS = 500 * 1024  # servers reject a report above 512 KiB
 _INVALID_HOST_NAME_CHARACTER = re.compile(r"[^A-Za-z0-9._:-]")
 
 
@@ -94,6 +99,29 @@ def _keep_one_entry_per_certificate(
     return list(by_id.values())
 
 
+def add_manual_steps(report: host_report.AgentHostReport, steps: Sequence[ManualStep]) -> host_report.AgentHostReport:
+    """Return the report with as many of the steps as a server accepts, in place of any earlier steps."""
+    reported = tuple(
+        attrs.evolve(
+            step,
+            certificate=sanitize_report_text(step.certificate),
+            topic=sanitize_report_text(step.topic),
+            message=sanitize_report_text(step.message),
+            has_fix=step.has_fix and len(step.message) <= host_report.MAX_REASON_CHARACTERS,
+        )
+        for step in steps[: host_report.MAX_UNDONE_ITEMS]
+    )
+    return attrs.evolve(report, undone=tuple(step.message for step in reported), manual_steps=reported)
+
+
+def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
+    """Return the request body. If hundreds of certificates fail, the facts must not get the whole report rejected."""
+    body = host_report.host_report_to_json(report)
+    if len(json.dumps(body, separators=(",", ":"))) <= _MAX_BYTES_WITH_FACTS:
+        return body
+    return host_report.host_report_to_json(report.without_facts())
+
+
 class HostReportSender:
     """Sends a host's report when something has changed, otherwise once an hour."""
 
@@ -114,7 +142,7 @@ class HostReportSender:
         if report.comparison_key == last_facts and should_wait_until(due_at, unix_now, _REPORT_INTERVAL_SECONDS):
             return
         try:
-            await server_client.send_host_report(host_report.host_report_to_json(report))
+            await server_client.send_host_report(_encode_within_limit(report))
         except ServerRejectedRequest as error:
             if error.status != httpx.codes.NOT_FOUND:  # the server does not support reports
                 _log.warning(
@@ -203,6 +231,26 @@ def convert_probe_result_for_report(
         serial="" if result.foreign else result.serial,
         at=format_unix_seconds(probed_at),
         not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
+        faults=_limit_faults(result.list_faults()) if reason or result.notes or result.faults else None,
+    )
+
+
+def _limit_faults(faults: Sequence[ServiceFault]) -> tuple[ServiceFault, ...]:
+    """Return the faults within the limits of a report, with at least one fault of each code."""
+    first_by_code = dict[str, ServiceFault]()
+    for fault in faults:
+        first_by_code.setdefault(fault.code, fault)
+    ordered = list(dict.fromkeys((*first_by_code.values(), *faults)))
+    return tuple(
+        attrs.evolve(
+            fault,
+            service=sanitize_report_text(fault.service),
+            ports=fault.ports[: host_report.MAX_SITES_OR_PORTS],
+            sites=tuple(map(sanitize_report_text, fault.sites[: host_report.MAX_SITES_OR_PORTS])),
+            message=sanitize_report_text(fault.message),
+            has_fix=fault.has_fix and len(fault.message) <= host_report.MAX_REASON_CHARACTERS,
+        )
+        for fault in ordered[: host_report.MAX_FAULTS]
     )
 
 

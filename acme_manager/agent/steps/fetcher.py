@@ -29,7 +29,7 @@ from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider
-from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate
+from acme_manager.agent.steps.model import OlderVersionRefused, PlannedStepFailed, require_configured_certificate
 from acme_manager.agent.steps.orders import CertificateOrderer
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
@@ -168,7 +168,7 @@ class CertificateFetcher:
             ):  # otherwise, the configuration decides the names
                 lost_names = find_missing_names(stored, installed.certificate)
                 await self.context.state_file.update_entry(step.identity, lost_names=lost_names)
-            raise PlannedStepFailed(describe_older_server_version(stored, installed.certificate, entry))
+            raise OlderVersionRefused(describe_older_server_version(stored, installed.certificate, entry))
         _log.info(
             "the server's copy of the certificate is older than the one on this host; requesting a new certificate",
             certificate=step.identity,

@@ -13,6 +13,10 @@ class PlannedStepFailed(AcmeManagerError):
     """A planned step can't be applied; the message says how to fix the cause."""
 
 
+class OlderVersionRefused(PlannedStepFailed):
+    """The host keeps its version of a certificate, because the server has lost that version."""
+
+
 class OrderRetryState(msgspec.Struct, frozen=True):
     """The last error of a failed order, the number of consecutive failures, and the retry time in Unix seconds."""
 

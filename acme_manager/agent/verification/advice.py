@@ -16,13 +16,15 @@ from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.probe import (
     TlsProbeResult,
+    get_fault_code,
     make_client_only_result,
     make_unverified_result,
     select_worst_probe_result,
 )
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.hosts.host_report import REMOVED_NAME_ERROR
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
+from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
 from acme_manager.domain.hosts.verification import ServedNameStatus, shares_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -67,17 +69,42 @@ def _combine_successes(
 ) -> TlsProbeResult:
     if installed.client_only:
         return make_client_only_result(str(observations[0].listener), installed)
-    names_by_answer = defaultdict(set)
+    by_answer = defaultdict(list)
     for observation in observations:
-        names_by_answer[observation.leaf, str(observation.listener)].add(observation.name)
-    problems = dict.fromkeys(
-        installed.describe_missing_chain(leaf, f"for {format_truncated_name_list(sorted(names))}, {service}", now)
-        for (leaf, service), names in names_by_answer.items()
-    )
-    message = "; ".join(filter(None, problems))
+        by_answer[observation.leaf, str(observation.listener)].append(observation)
+    faults = []
+    for (leaf, service), group in by_answer.items():
+        names = format_truncated_name_list(sorted({observation.name for observation in group}))
+        message = installed.describe_missing_chain(leaf, f"for {names}, {service}", now)
+        if message:
+            faults.append(_build_fault(ServiceFaultCode.MISSING_CHAIN, group, message))
     return TlsProbeResult(
-        ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
+        ok=True,
+        status=observations[0].status,
+        message="; ".join(dict.fromkeys(fault.message for fault in faults)),
+        serial=installed.serial,
+        not_after=installed.ends,
+        faults=tuple(faults),
     )
+
+
+def _build_fault(code: ServiceFaultCode, group: Sequence[ServedCertificateObservation], message: str) -> ServiceFault:
+    return ServiceFault(
+        code=code,
+        service=str(group[0].listener),
+        ports=tuple(sorted({observation.listener.port for observation in group})),
+        sites=tuple(sorted({observation.name for observation in group})),
+        message=message,
+        has_fix=True,
+    )
+
+
+def _classify_fault(observation: ServedCertificateObservation, installed: LeafCertificate) -> ServiceFaultCode:
+    if observation.hides_installed:
+        return ServiceFaultCode.OTHER
+    if observation.status is ServedNameStatus.FOREIGN and not is_name_covered(installed.names, observation.name):
+        return ServiceFaultCode.NAME_REMOVED
+    return get_fault_code(observation.status)
 
 
 async def _combine_faults(
@@ -87,17 +114,26 @@ async def _combine_faults(
     *,
     reload_failed: bool,
 ) -> TlsProbeResult:
-    """Return the first fault, with one message for each faulty service. The address is named if another one works."""
-    by_service: dict[object, ServedCertificateObservation] = {}
+    """Return the worst fault, with the facts about each failing place. The address is named if another one works."""
+    groups = defaultdict(list)
     for fault in faults:
-        by_service.setdefault(fault.listener.shared_by or str(fault.listener), fault)
+        service = fault.listener.shared_by or str(fault.listener)
+        code = _classify_fault(fault, installed)
+        groups[service, code, fault.listener.program, fault.leaf.fingerprint, fault.other_file].append(fault)
+    places = []
     messages = []
-    for fault in by_service.values():
-        message = await _describe_wrong_served_certificate(fault, installed, reload_failed=reload_failed)
+    described_services = set()
+    for (service, code, *_), group in groups.items():
+        fault = group[0]
+        message = await _describe_wrong_served_certificate(group, installed, reload_failed=reload_failed)
         working = {other.listener for other in current if other.name == fault.name} - {fault.listener}
         if str(fault.listener) in map(str, working) and not fault.shadowing:
             message += f" (seen at {fault.listener.place()})"
-        messages.append(message)
+        places.append(_build_fault(code, group, message))
+        # Earlier servers would notify of each further wrong site in the message as a new outage.
+        if fault.needs_reload or service not in described_services:
+            messages.append(message)
+        described_services.add(service)
     first = faults[0]
     return TlsProbeResult(
         ok=False,
@@ -106,6 +142,7 @@ async def _combine_faults(
         message="; ".join(messages),
         serial=first.leaf.serial,
         not_after=first.leaf.ends,
+        faults=tuple(places),
     )
 
 
@@ -116,8 +153,9 @@ def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, bo
 
 
 async def _describe_wrong_served_certificate(
-    observation: ServedCertificateObservation, installed: LeafCertificate, *, reload_failed: bool
+    group: Sequence[ServedCertificateObservation], installed: LeafCertificate, *, reload_failed: bool
 ) -> str:
+    observation = group[0]
     served = observation.leaf
     if observation.hides_installed:
         return (
@@ -136,15 +174,16 @@ async def _describe_wrong_served_certificate(
         )
     # A service that can't reload its configuration may not start again, so a restart could cause an outage.
     instruction = _FIX_FAILED_RELOAD if reload_failed else await get_reload_instruction(observation.listener)
-    if observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
-        return (
-            f"{observation.listener} serves an expired certificate for {observation.name}, valid until "
-            f"{format_utc_time(served.ends)}. To fix this: {_USE_INSTALLED_FILES}, then {instruction}"
-        )
+    if observation.other_file and not reload_failed:  # a failed command may be the command that updates a copy
+        instruction = f"{_USE_INSTALLED_FILES} instead of {observation.other_file}, then {instruction}"
+    elif observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
+        instruction = f"{_USE_INSTALLED_FILES}, then {instruction}"
+    sites = format_truncated_name_list(dict.fromkeys(member.name for member in group))
+    ports = sorted({member.listener.port for member in group})
     return (
-        f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "
-        f"{format_utc_time(served.ends)}. To fix this: {instruction}; if "
-        f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
+        f"{observation.listener} serves an {observation.status} certificate for {sites} on "
+        f"{'port' if len(ports) == 1 else 'ports'} {', '.join(map(str, ports))}, valid until "
+        f"{format_utc_time(served.ends)}. To fix this: {instruction}"
     )
 
 

@@ -16,6 +16,7 @@ from acme_manager.agent.verification.listeners import CONTAINER_SEPARATOR
 from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _RESTART_GRACE_SECONDS = 600.0  # for a service to answer again, for example after a reboot
@@ -111,11 +112,12 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
         """Return the result for this host, given the result of the ports that have answered. None: not seen."""
         for endpoint, port in self.ports.items():
             if port.serials and port.is_closed_web_port(unix_now):
-                return TlsProbeResult(
-                    ok=False,
-                    message=f"{port.program} no longer listens on {endpoint}: start {port.program}. If the site was "
-                    f"removed on purpose, delete {EVIDENCE_FILE_PREFIX}* in certificate_dir, and restart the agent",
+                message = (
+                    f"{port.program} no longer listens on {endpoint}: start {port.program}. If the site was "
+                    f"removed on purpose, delete {EVIDENCE_FILE_PREFIX}* in certificate_dir, and restart the agent"
                 )
+                fault = ServiceFault(code=ServiceFaultCode.OTHER, service=port.program, message=message, has_fix=True)
+                return TlsProbeResult(ok=False, message=message, faults=(fault,))
         unconfirmed = self.find_unconfirmed_ports(unix_now)
         if not unconfirmed or (observed is not None and observed.is_failure):
             return observed

@@ -11,12 +11,14 @@ from pathlib import Path
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
+from acme_manager.domain.hosts.legacy_reports import translate_probe_message
 
 _log = structlog.get_logger(__name__)
 
@@ -54,6 +56,7 @@ class EvidenceStore:
                     err=str(error),
                 )
             self._is_damaged = True
+        stored = {identity: _add_missing_faults(evidence) for identity, evidence in stored.items()}
         return {**stored, **self._unwritten}
 
     def save(self, common: CommonSection, changes: EvidenceByIdentity) -> None:
@@ -71,6 +74,14 @@ class EvidenceStore:
             write_text_durably(_build_path(common.certificate_dir), content.decode())
         self._unwritten = {}
         self._is_damaged = False
+
+
+def _add_missing_faults(evidence: CertificateEvidence) -> CertificateEvidence:
+    """Return the evidence with the facts of a failure that an earlier release has stored as a sentence."""
+    failure = evidence.host_failure
+    if failure is None or failure.faults:
+        return evidence
+    return replace(evidence, host_failure=replace(failure, faults=translate_probe_message(failure.message, ok=False)))
 
 
 def _build_path(folder: Path) -> Path:

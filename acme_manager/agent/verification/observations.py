@@ -40,6 +40,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
     shadowing: str = ""  # why another site answers for the name, and the fix
+    other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
 
     @property
     def needs_reload(self) -> bool:
@@ -145,5 +146,18 @@ class PortAnswers:
             status=status,
             verdict=verdict,
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
+            other_file=""
+            if status is ServedNameStatus.FOREIGN or self.installed.is_installed(leaf)
+            else self._find_other_file(leaf),
             **flags,
         )
+
+    def _find_other_file(self, served: LeafCertificate) -> str:
+        """Return a file outside `certificate_dir` that a service's configuration names, and that has a certificate."""
+        files = self.installed.unmanaged
+        config = self.sites.config
+        if config is not None and self.sites.has_tls:
+            folder = self.installed.folder
+            paths = (path for site in self.sites.sites for path in site.certificate_files if path in config.leaves)
+            files = {str(path): config.leaves[path] for path in paths if folder not in path.parents}
+        return next((file for file, leaf in files.items() if leaf.fingerprint == served.fingerprint), "")

@@ -33,11 +33,8 @@ from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
-from acme_manager.domain.hosts.host_report import (
-    MISSING_CHAIN_WARNING,
-    OTHER_WRONG_SITES_PREFIX,
-    parse_names_with_wrong_certificate,
-)
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
+from acme_manager.domain.hosts.legacy_reports import append_other_wrong_sites
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
@@ -72,6 +69,13 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""  # the server's, if it is not the expected one
     not_after: datetime | None = None
     verdicts: tuple[Verdict, ...] = ()  # on the served certificates that have led to this result
+    faults: tuple[ServiceFault, ...] = ()
+
+    def list_faults(self) -> tuple[ServiceFault, ...]:
+        """Return the failing places. A failure without further facts counts as one place."""
+        if self.is_failure and not self.faults:
+            return (ServiceFault(code=ServiceFaultCode.OTHER, message=self.message),)
+        return self.faults
 
     @property
     def is_failure(self) -> bool:
@@ -81,11 +85,11 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def lacks_chain(self) -> bool:
         """True if a server sends the expected certificate with a chain that clients reject."""
-        return MISSING_CHAIN_WARNING in self.message
+        return any(fault.code == ServiceFaultCode.MISSING_CHAIN for fault in self.faults)
 
 
 def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResult:
-    """Return the worst result, with all notes and verdicts: an outage, another fault, or an unverified server."""
+    """Return the worst result, with all notes and facts: an outage, another fault, or an unverified server."""
     worst = max(
         results,
         key=lambda result: (
@@ -96,18 +100,22 @@ def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResu
             result.unverified,
         ),
     )
-    sites = {
-        name for result in results if result.foreign for name in parse_names_with_wrong_certificate(result.message)
-    }
-    other_sites = sorted(sites.difference(parse_names_with_wrong_certificate(worst.message)))
-    if other_sites:
-        worst = replace(worst, message=f"{worst.message}{OTHER_WRONG_SITES_PREFIX}{', '.join(other_sites)}")
+    faults = dict.fromkeys(fault for result in (worst, *results) for fault in result.list_faults())
+    rejections = (result.message for result in results if result.foreign)
+    worst = replace(worst, message=append_other_wrong_sites(worst.message, rejections))
     broken_chain = next((result for result in results if result.lacks_chain), None)
     if broken_chain and not worst.lacks_chain:
         worst = replace(worst, message=f"{broken_chain.message}; {worst.message}")
     notes = dict.fromkeys(note for result in results for note in result.notes)
     verdicts = dict.fromkeys(verdict for result in results for verdict in result.verdicts)
-    return replace(worst, notes=tuple(notes), verdicts=tuple(verdicts))
+    return replace(worst, notes=tuple(notes), verdicts=tuple(verdicts), faults=tuple(faults))
+
+
+def get_fault_code(status: ServedNameStatus) -> ServiceFaultCode:
+    """Return the code for a site that gets another certificate than the installed certificate."""
+    if status is ServedNameStatus.FOREIGN:
+        return ServiceFaultCode.WRONG_CERTIFICATE
+    return ServiceFaultCode.EXPIRED if status is ServedNameStatus.EXPIRED else ServiceFaultCode.OUTDATED
 
 
 def make_unverified_result(reason: str) -> TlsProbeResult:
@@ -388,6 +396,7 @@ def make_client_only_result(server: str, served: LeafCertificate) -> TlsProbeRes
         message=message,
         serial=served.serial,
         not_after=served.ends,
+        faults=(ServiceFault(code=ServiceFaultCode.OTHER, service=server, message=message, has_fix=True),),
     )
 
 
@@ -397,13 +406,21 @@ def _evaluate_served_certificate(
     expected = expectation.leaf
     status = classify_served_certificate(name, served, expected, expectation.now)
     verdict = expectation.judge.judge(served, name, expected)
+    build_fault = partial(ServiceFault, service=check.host, ports=(check.port,), sites=(name,))
     if served.fingerprint == expected.fingerprint:
         if served.client_only:
             return replace(make_client_only_result(str(check), served), verdicts=(verdict,))
         served = replace(served, chain_fault=verdict.chain_fault)
         message = expected.describe_missing_chain(served, check, expectation.now, is_device=expectation.is_device)
+        faults = (build_fault(code=ServiceFaultCode.MISSING_CHAIN, message=message, has_fix=True),) if message else ()
         return TlsProbeResult(
-            ok=True, status=status, message=message, serial=served.serial, not_after=served.ends, verdicts=(verdict,)
+            ok=True,
+            status=status,
+            message=message,
+            serial=served.serial,
+            not_after=served.ends,
+            verdicts=(verdict,),
+            faults=faults,
         )
     has_wrong_name = verdict.has(VerdictCode.WRONG_NAME)
     is_rejected_site = name in expectation.site_names and status is ServedNameStatus.FOREIGN and verdict.is_rejected
@@ -422,4 +439,5 @@ def _evaluate_served_certificate(
         fingerprint=hash_pem_text(served.pem),
         not_after=served.ends,
         verdicts=(verdict,),
+        faults=(build_fault(code=get_fault_code(status), message=message),),
     )

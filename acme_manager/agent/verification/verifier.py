@@ -52,6 +52,7 @@ from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
+from acme_manager.domain.hosts.facts import ServiceFault
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 
@@ -62,6 +63,7 @@ _HOST_TIMEOUT_SECONDS = 60.0  # for all services of this host
 _FILES_TIMEOUT_SECONDS = 10.0
 _CHANGE_POLL_INTERVAL_SECONDS = 60.0
 _MAX_CONCURRENT_CHECKS = 8
+_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 _MOVED_SITE_ADVICE = (
     "No HTTPS site has this address: if the site has moved, update `check` in the agent's configuration"
 )
@@ -94,7 +96,9 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
             has_same_fault = result.is_failure and result.serial and result.serial == checked.serial
             if has_same_fault and checked is not result and not is_misconfigured:
                 checked = replace(checked, message=f"{checked.message}; {result.message}")
-            results[identity] = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
+            worst = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
+            faults = tuple(fault for fault in worst.faults if not _repeats_local_fault(fault, result.faults))
+            results[identity] = replace(worst, faults=faults)
         for identity in self.skipped.keys() & results.keys():
             results[identity] = replace(results[identity], notes=(*results[identity].notes, *self.skipped[identity]))
         for identity in self.hook_retries.keys() & results.keys():
@@ -539,6 +543,16 @@ class DeploymentVerifier:
                     ok=result.ok and not result.lacks_chain,
                 )
         self._metrics.served.remove_stale_series()
+
+
+def _repeats_local_fault(fault: ServiceFault, local_faults: Sequence[ServiceFault]) -> bool:
+    """Return True if a `check` of this host has found a fault for which the service is known too."""
+    if fault.service not in _LOOPBACK_HOSTS or fault in local_faults:
+        return False
+    return any(
+        fault.code == local.code and set(fault.ports) <= set(local.ports) and set(fault.sites) <= set(local.sites)
+        for local in local_faults
+    )
 
 
 def _read_installed_leaf(common: CommonSection, identity: str) -> LeafCertificate:

@@ -35,7 +35,7 @@ def explain_alert(alert: Alert) -> AlertExplanation:
     """Split the text of an alert."""
     entry = find_runbook_entry(alert.runbook_key)
     candidates = (entry.alert_advice, entry.user_advice, entry.advice) if entry else ()
-    advice = next((text for text in candidates if text and alert.detail.endswith(text)), "")
+    advice = alert.fixes or next((text for text in candidates if text and alert.detail.endswith(text)), "")
     if entry and entry.argument and not advice:
         _, start, rest = alert.detail.partition(entry.advice.partition(entry.argument)[0])
         advice = start + rest

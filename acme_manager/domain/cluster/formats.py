@@ -112,6 +112,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 32 | host reports have `sender_times`, `former_senders` and `was_refused`; older leaders would drop these fields |
 | 32 | host reports and token uses record a superseded secret; older nodes would count that request as a use |
 | 32 | the notification history has `reminders_since` and `reminder_for`; older leaders would drop both |
+| 32 | host reports have `faults` and `manual_steps`, and notifications `has_all_sites`; older nodes read sentences |
 """
 
 from __future__ import annotations
@@ -194,6 +195,7 @@ MACHINE_TOKENS = 32
 CURRENT_SENDERS = 32
 REFUSED_HOSTS = 32
 OUTAGE_REMINDERS = 32
+REPORTED_FACTS = 32
 NEWEST = 32
 
 RECORD_OWNER = ".acme-manager"

@@ -14,7 +14,9 @@ from cattrs.gen import make_dict_unstructure_fn
 
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
+from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
 
 MAX_REPORTED_CERTIFICATES = 1000
 MAX_REASON_CHARACTERS = 500
@@ -22,21 +24,21 @@ MAX_UNMANAGED_CERTIFICATES = 100
 MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
-# Part of the protocol: released agents report these problems only with these words.
-NO_LONGER_LISTED_ERROR = "the server no longer lists the certificate"
-REMOVED_NAME_ERROR = "the certificate no longer has that name"
-MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
-OLDER_VERSION_ERROR = "the server has an older version"
-FAILED_RELOAD_ERROR = "services may still use an earlier version of the certificate"
-_WRONG_CERTIFICATE_ERROR = re.compile(
-    r" (?:answers|serves (?:the|a self-signed|an unmanaged) certificate[^:]*?) for "
-    r"([\w.*-]+)(?:: | with another | that )"
-)
-_REMOVED_NAME_SITE = re.compile(rf" for ([\w.*-]+), but {REMOVED_NAME_ERROR}")
-OTHER_WRONG_SITES_PREFIX = "; other sites with a wrong certificate: "
-_OTHER_WRONG_SITES = re.compile(rf"{OTHER_WRONG_SITES_PREFIX}([\w.*, -]+)")
+MAX_FAULTS = 20  # of one certificate
+MAX_SITES_OR_PORTS = 100  # of one fault
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
+_MAX_CHARACTERS_BY_FIELD = {
+    "why": MAX_REASON_CHARACTERS,
+    "unseen": MAX_REASON_CHARACTERS,
+    "message": MAX_REASON_CHARACTERS,
+    "topic": MAX_REASON_CHARACTERS,
+    "certificate": MAX_REASON_CHARACTERS,
+    "service": MAX_REASON_CHARACTERS,
+    "sites": MAX_REASON_CHARACTERS,
+    "names": MAX_NAMES_CHARACTERS,
+    "extra_names": MAX_NAMES_CHARACTERS,
+}
 _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
 _EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
 _LATEST_TIME = datetime.max.replace(tzinfo=UTC)
@@ -46,14 +48,6 @@ _INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and t
 ReportComparisonKey = tuple[object, ...]
 
 
-def parse_names_with_wrong_certificate(error: str) -> list[str]:
-    """Return the sites that get another certificate, according to the error of a probe."""
-    names = _WRONG_CERTIFICATE_ERROR.findall(error)
-    for listed in _OTHER_WRONG_SITES.findall(error):
-        names += listed.split(", ")
-    return names
-
-
 @attrs.frozen(kw_only=True)
 class ServedCertificateProbe:
     """The certificate that a service presented to the agent's TLS probe. If `ok` is false, `why` is the error.
@@ -61,6 +55,8 @@ class ServedCertificateProbe:
     If `ok` is true, `why` may report a missing chain, or say what the agent could not verify.
 
     `at` is the time of the probe, and `not_after` is the certificate's expiry, both in RFC 3339.
+
+    `faults` lists the failing places. Agents of earlier releases omit the field, and describe faults only in `why`.
     """
 
     ok: bool = False
@@ -69,6 +65,15 @@ class ServedCertificateProbe:
     fingerprint: str = ""
     at: str = ""
     not_after: str = ""
+    faults: tuple[ServiceFault, ...] | None = None
+
+    def list_faults(self, code: ServiceFaultCode) -> list[ServiceFault]:
+        """Return the faults with this code, for an agent of any release."""
+        faults = translate_probe_message(self.why, ok=self.ok) if self.faults is None else self.faults
+        return [fault for fault in faults if fault.code == code]
+
+    def _list_sites(self, code: ServiceFaultCode) -> list[str]:
+        return list(dict.fromkeys(site for fault in self.list_faults(code) for site in fault.sites))
 
     @property
     def shown(self) -> bool:
@@ -78,17 +83,17 @@ class ServedCertificateProbe:
     @property
     def lacks_name(self) -> bool:
         """Whether the service still has a site for a name that was removed from the installed certificate."""
-        return not self.ok and REMOVED_NAME_ERROR in self.why
+        return not self.ok and bool(self.list_faults(ServiceFaultCode.NAME_REMOVED))
 
     @property
     def names_with_wrong_certificate(self) -> list[str]:
-        """The sites for which the service presents another certificate. Agents report these names only in `why`."""
-        return [] if self.ok else parse_names_with_wrong_certificate(self.why)
+        """The sites for which the service presents another certificate."""
+        return [] if self.ok else self._list_sites(ServiceFaultCode.WRONG_CERTIFICATE)
 
     @property
     def removed_names(self) -> list[str]:
         """The names that were removed from this certificate, but for which the service still has a site."""
-        return [] if self.ok else _REMOVED_NAME_SITE.findall(self.why)
+        return [] if self.ok else self._list_sites(ServiceFaultCode.NAME_REMOVED)
 
     @property
     def failing_sites(self) -> list[str]:
@@ -139,16 +144,24 @@ class InstalledCertificate:
     @property
     def lacks_chain(self) -> bool:
         """Whether a service presented the installed certificate without a valid intermediate."""
-        return self.served is not None and MISSING_CHAIN_WARNING in self.served.why
+        if self.served is None or not (self.served.why or self.served.faults):
+            return False
+        return bool(self.served.list_faults(ServiceFaultCode.MISSING_CHAIN))
+
+    def without_facts(self) -> InstalledCertificate:
+        """Return the entry as a release before format 32 knows it."""
+        if self.served is None or self.served.faults is None:
+            return self
+        return attrs.evolve(self, served=attrs.evolve(self.served, faults=None))
 
     def build_certificate_key(self, owner: str) -> str:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
 
-    def is_server_version_refused(self, undone: Iterable[str]) -> bool:
-        """Return True if a report's `undone` says that the agent keeps this version, because the server's is older."""
+    def is_server_version_refused(self, steps: Iterable[ManualStep]) -> bool:
+        """Return True if a manual step says that the agent keeps this version, because the server's is older."""
         identity = self.name or f"{self.issuer}/{self.domain}"
-        return any(f" {identity}: {OLDER_VERSION_ERROR}" in problem for problem in undone)
+        return any(step.code == ManualStepCode.OLDER_VERSION and step.certificate == identity for step in steps)
 
 
 @attrs.frozen(kw_only=True)
@@ -172,6 +185,7 @@ class AgentHostReport:
     - `redelivers`: true for a destination whose agent delivers the certificates again when `/api/v1/events` asks for
       it.
     - `undone`: work that the agent has left for an administrator to do manually, with the reason.
+    - `manual_steps`: the facts about each element of `undone`. Agents of earlier releases omit the field.
     - `crls`: the CRLs that the agent has installed.
     """
 
@@ -182,16 +196,37 @@ class AgentHostReport:
     foreign: tuple[UnmanagedCertificate, ...] = ()
     undone: tuple[str, ...] = ()
     crls: tuple[InstalledCrl, ...] = ()
+    manual_steps: tuple[ManualStep, ...] = ()
+
+    def list_manual_steps(self) -> tuple[ManualStep, ...]:
+        """Return the facts about `undone`, for an agent of any release."""
+        return self.manual_steps or tuple(map(translate_manual_step, self.undone))
+
+    def without_facts(self) -> AgentHostReport:
+        """Return the report as a release before format 32 knows it."""
+        certificates = tuple(installed.without_facts() for installed in self.certificates)
+        return attrs.evolve(self, certificates=certificates, manual_steps=())
 
     @property
     def comparison_key(self) -> ReportComparisonKey:
         """The contents without the times of probes, to detect whether a report has changed."""
         certificates = tuple(map(_build_comparison_key, self.certificates))
-        return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone, self.crls
+        return (
+            self.host,
+            self.version,
+            self.redelivers,
+            certificates,
+            self.foreign,
+            self.undone,
+            self.crls,
+            self.manual_steps,
+        )
 
 
 _converter = Converter()
 for _report_class in (
+    ServiceFault,
+    ManualStep,
     ServedCertificateProbe,
     InstalledCertificate,
     UnmanagedCertificate,
@@ -251,6 +286,7 @@ def validate_host_report(report: AgentHostReport) -> None:
         )
     for index, reason in enumerate(report.undone[:MAX_UNDONE_ITEMS]):
         errors += _validate_text_fields(f"undone/{index}/", {"why": reason})
+    errors += _validate_manual_steps(report)
     if len(report.crls) > MAX_CRLS:
         errors.append(
             ValidationError(
@@ -262,6 +298,31 @@ def validate_host_report(report: AgentHostReport) -> None:
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
         errors += _validate_installed_crl(crl, f"crls/{index}/")
     raise_validation_errors(errors)
+
+
+def _validate_manual_steps(report: AgentHostReport) -> Iterable[ValidationError]:
+    if report.manual_steps and len(report.manual_steps) != len(report.undone):
+        yield ValidationError("manual_steps", "'manual_steps' must have one element for each element of 'undone'")
+    for index, step in enumerate(report.manual_steps[:MAX_UNDONE_ITEMS]):
+        yield from _validate_text_fields(f"manual_steps/{index}/", _select_text_fields(step))
+
+
+def _validate_faults(faults: Collection[ServiceFault], path: str) -> Iterable[ValidationError]:
+    if len(faults) > MAX_FAULTS:
+        yield ValidationError(path, f"'{path}' has {len(faults)} elements; at most {MAX_FAULTS} are allowed")
+        return
+    for index, fault in enumerate(faults):
+        field = f"{path}/{index}"
+        if max(len(fault.sites), len(fault.ports)) > MAX_SITES_OR_PORTS:
+            yield ValidationError(field, f"'{field}' may have at most {MAX_SITES_OR_PORTS} sites, and as many ports")
+            continue
+        yield from _validate_text_fields(f"{field}/", _select_text_fields(fault))
+        for site in fault.sites:
+            yield from _validate_text_fields(f"{field}/", {"sites": site})
+
+
+def _select_text_fields(part: attrs.AttrsInstance) -> Mapping[str, str]:
+    return attrs.asdict(part, filter=lambda _, value: isinstance(value, str))
 
 
 def _validate_installed_crl(crl: InstalledCrl, path: str) -> Iterable[ValidationError]:
@@ -281,21 +342,15 @@ def _validate_installed_certificate(installed: InstalledCertificate, path: str) 
     if not installed.name and not (installed.issuer and installed.domain):
         missing = "domain" if installed.issuer else "issuer"
         yield ValidationError(path + missing, f"'{path}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
-    texts = attrs.asdict(installed, filter=lambda _, value: isinstance(value, str))
-    yield from _validate_text_fields(path, texts)
+    yield from _validate_text_fields(path, _select_text_fields(installed))
     if installed.served is not None:
-        texts = attrs.asdict(installed.served, filter=lambda field, _: field.name != "ok")
-        yield from _validate_text_fields(f"{path}served/", texts)
+        yield from _validate_text_fields(f"{path}served/", _select_text_fields(installed.served))
+        yield from _validate_faults(installed.served.faults or (), f"{path}served/faults")
 
 
 def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[ValidationError]:
     for field, text in texts.items():
-        max_length = {
-            "why": MAX_REASON_CHARACTERS,
-            "unseen": MAX_REASON_CHARACTERS,
-            "names": MAX_NAMES_CHARACTERS,
-            "extra_names": MAX_NAMES_CHARACTERS,
-        }.get(field, _MAX_FIELD_CHARACTERS)
+        max_length = _MAX_CHARACTERS_BY_FIELD.get(field, _MAX_FIELD_CHARACTERS)
         if len(text) > max_length or not text.isprintable():
             yield ValidationError(path + field, f"'{path}{field}' must have at most {max_length} printable characters")
         elif text and field in _TIME_FIELDS and not _is_rfc3339_time(text):
@@ -314,7 +369,7 @@ def _is_rfc3339_time(text: str) -> bool:
 def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]:
     # Written out, because a host may have a thousand certificates.
     served = installed.served
-    probe = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
+    probe = None if served is None else (served.ok, served.why, served.serial, served.fingerprint, served.faults)
     version = installed.fingerprint, installed.serial, installed.installed_at
     return (
         installed.issuer,

@@ -58,6 +58,7 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
     cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
     outages: tuple[str, ...] = ()  # digests of the `Alert.outages` that the receiver was notified of, the latest first
+    has_all_sites: bool = False  # `outages` comes from an agent's facts; sentences name only some failing sites
     reminder_for: float = 0.0  # if the latest notification is a reminder: the time of the predicted outage
 
     @property
@@ -178,7 +179,7 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
     escalated_at = alert.worse.timestamp() if alert.worse else 0.0
     level = compute_level(alert.severity, alert.by, alert.worse, datetime.fromtimestamp(unix_now, UTC))
     cause = compute_subject_digest(alert.cause) if alert.cause else ""
-    outages = _list_outage_digests(alert)
+    outages = _list_outage_digests(alert.outages)
     if tracked is None or tracked.over:  # new, or recurred after its resolution was sent
         return TrackedAlert(
             id=_derive_notification_id(alert.key, alert.episode or unix_now),
@@ -189,9 +190,12 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             rank=level.rank,
             cause=cause,
             outages=outages,
+            has_all_sites=bool(alert.legacy_outages),
             parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
+    if alert.legacy_outages and not tracked.has_all_sites:
+        tracked = _adopt_reported_sites(tracked, alert)
     if not (tracked.tried and tracked.parts):  # earlier releases recorded no parts
         tracked = replace(tracked, parts=_add_part_digests("", alert))
     if not tracked.tried or tracked.rank is None:  # an upgrade must not repeat a notification
@@ -223,6 +227,14 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
 
 
+def _adopt_reported_sites(tracked: TrackedAlert, alert: Alert) -> TrackedAlert:
+    """Count the sites that an upgraded agent names as notified, unless its sentences show a new outage too."""
+    outages = tracked.outages
+    if set(_list_outage_digests(alert.legacy_outages)).issubset(outages):
+        outages = tuple(dict.fromkeys((*_list_outage_digests(alert.outages), *outages)))[:_MAX_TRACKED_PARTS]
+    return replace(tracked, outages=outages, has_all_sites=True)
+
+
 def _add_part_digests(known_digests: str, alert: Alert) -> str:
     """Add the digests of an alert's parts. A resolved part stays known, so a part that flaps notifies only once."""
     digests = dict.fromkeys(known_digests.split())
@@ -233,9 +245,9 @@ def _add_part_digests(known_digests: str, alert: Alert) -> str:
     return " ".join(digests)
 
 
-def _list_outage_digests(alert: Alert) -> tuple[str, ...]:
+def _list_outage_digests(outages: tuple[str, ...]) -> tuple[str, ...]:
     """Return the digests of an alert's outages. More outages than the history can hold count as one large outage."""
-    names = alert.outages if len(alert.outages) <= _MAX_TRACKED_PARTS else ("many",)
+    names = outages if len(outages) <= _MAX_TRACKED_PARTS else ("many",)
     return tuple(map(_compute_part_digest, names))
 
 
@@ -346,7 +358,7 @@ def _group_delivered_alerts_by_cause(
     groups: dict[str, list[TrackedAlert]] = {}
     for key, tracked in state.problems.items():
         if tracked.cause and tracked.delivered and (not tracked.gone or tracked.gone > active_after):
-            active_outages = _list_outage_digests(alerts[key]) if key in alerts else ()
+            active_outages = _list_outage_digests(alerts[key].outages) if key in alerts else ()
             lasting_outages = tuple(outage for outage in tracked.outages if outage in active_outages)
             groups.setdefault(tracked.cause, []).append(replace(tracked, outages=lasting_outages))
     return groups

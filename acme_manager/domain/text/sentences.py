@@ -8,7 +8,7 @@ _ERROR_PREFIX = " Error: "
 def format_as_sentence(text: object) -> str:
     """Return a text with a capital first letter and final punctuation; empty text stays empty."""
     sentence = str(text).strip()
-    return _punctuate(_capitalize(sentence)) if sentence else ""
+    return punctuate(_capitalize(sentence)) if sentence else ""
 
 
 def append_sentence(message: object, addition: str) -> str:
@@ -18,7 +18,7 @@ def append_sentence(message: object, addition: str) -> str:
         return text
     if text.rpartition(" ")[2].startswith(("https://", "http://")):
         return f"{text} - {_capitalize(addition)}"  # a period would become part of the link
-    return f"{_punctuate(text)} {_capitalize(addition)}"
+    return f"{punctuate(text)} {_capitalize(addition)}"
 
 
 def append_error(summary: str, error: str) -> str:
@@ -38,5 +38,6 @@ def _capitalize(sentence: str) -> str:
     return sentence[0].upper() + sentence[1:] if first_word.isalpha() else sentence
 
 
-def _punctuate(sentence: str) -> str:
+def punctuate(sentence: str) -> str:
+    """Return a sentence with final punctuation."""
     return sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."

@@ -153,7 +153,7 @@ def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) ->
     machine.run(renew % "mail")
     reports = f"{asking}/certificate/reports?name=mail"
     wait_for_shell_condition(machine, f"{reports} | grep 'dovecot serves an outdated certificate'")
-    [remedy] = re.findall(r"To fix this: ([^\";]+);", machine.run(reports))
+    [remedy] = set(re.findall(r"To fix this: ([^\";]+)", machine.run(reports)))
     assert remedy == "systemctl reload dovecot"
     home = asking.removesuffix("/api/v1") + "/ui/"
     wait_for_shell_condition(machine, f"{home} | grep 'dovecot serves an outdated certificate'")

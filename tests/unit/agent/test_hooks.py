@@ -45,6 +45,8 @@ async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) ->
     host.configure(certificate, cmd_enabled=True, post_cmd_run=command)
     assert [(await host.run()).exit_code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
     (undone,) = host.server.reports[-1]["undone"]
+    (step,) = host.server.reports[-1]["manual_steps"]
+    assert (step["code"], step["certificate"]) == ("reload_failed", NAME)
     failed = "'sh -c echo … ; test …' exited with code 1"
     assert undone.startswith(
         f"{NAME}: services may still use an earlier version of the certificate, because {failed}: "

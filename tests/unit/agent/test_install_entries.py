@@ -16,6 +16,7 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
 from acme_manager.common.errors import ConfigInvalid, InputRejected
+from acme_manager.domain.hosts.legacy_reports import translate_manual_step
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -276,6 +277,7 @@ async def test_reported_command_retires_a_deleted_certificate(
     del host.server.stored[name]
     await host.run()
     (advice,) = host.server.reports[-1]["undone"]
+    assert host.server.reports[-1]["manual_steps"][0]["code"] == translate_manual_step(advice).code
     assert f"`acme-manager-client delete {name} -remove-entry`" in advice
     assert "truncated" not in advice
     path = host.folder / "client-config.yml"

@@ -297,7 +297,8 @@ def _build_host_deployment_response(
         current=installed.fingerprint == certificate.fingerprint,
         use=current_services().hosts.catalogue.evaluate_deployment(host, installed).use,
         connected=connected,
-        served=attrs.asdict(served) if served else None,  # msgspec sorts the attributes of attrs values
+        # msgspec sorts the attributes of attrs values.
+        served=attrs.asdict(served, filter=lambda _, value: value is not None) if served else None,
     )
 
 

@@ -259,7 +259,7 @@ def _build_parser_for_type(type_hint: Any) -> FieldParser:
     inner_type = typing.get_args(type_hint)[0]
     if typing.get_origin(type_hint) is tuple:
         return functools.partial(_parse_object_list, inner_type)
-    if inner_type in _SIMPLE_PARSERS:
+    if inner_type in _SIMPLE_PARSERS or typing.get_origin(inner_type) is tuple:
         return _build_parser_for_type(inner_type)
     return functools.partial(_parse_nested_object, inner_type)
 
@@ -315,6 +315,12 @@ def _parse_string_list(value: Any) -> tuple[str, ...]:
     return tuple(map(_parse_string, value))
 
 
+def _parse_int32_list(value: Any) -> tuple[int, ...]:
+    if not isinstance(value, list) or not all(type(element) is int and element in _INT32_RANGE for element in value):
+        raise TypeError("a list of whole numbers")
+    return tuple(value)
+
+
 def _parse_string_mapping(value: Any) -> dict[str, str]:
     if not isinstance(value, dict) or not all(isinstance(element, str) for element in value.values()):
         raise TypeError("an object whose values are strings")
@@ -326,6 +332,7 @@ _SIMPLE_PARSERS: Mapping[Any, Callable[[Any], Any]] = {
     bool: _parse_boolean,
     int: _parse_int32,
     tuple[str, ...]: _parse_string_list,
+    tuple[int, ...]: _parse_int32_list,
     dict[str, str]: _parse_string_mapping,
 }
 

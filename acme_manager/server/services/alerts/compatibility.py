@@ -115,7 +115,7 @@ def list_notification_parts(problem: Problem) -> Sequence[str]:
     if facts.kind is HostProblemKind.OUTDATED:
         return [facts.certificate_key]
     if facts.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
-        return [step.partition(": ")[0] for step in facts.details]
+        return [step.subject for step in facts.host.manual_steps[: len(facts.details)]]
     if facts.kind is HostProblemKind.MISSING_CHAIN:  # the subject of the agent's manual step
         return [facts.certificate_key.partition("/")[2]]
     return [_get_stored_kind(facts).name]

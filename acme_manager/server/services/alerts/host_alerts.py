@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from operator import attrgetter
@@ -17,11 +17,13 @@ from acme_manager.domain.alerts.active_alert import ActiveAlert
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 from acme_manager.domain.times import parse_timestamp
@@ -47,7 +49,14 @@ from acme_manager.server.services.hosts.status.row import (
     REFUSED_SEARCH_TERM,
     HostRow,
 )
-from acme_manager.server.services.hosts.status.texts import describe_deployment_problems
+from acme_manager.server.services.hosts.status.texts import (
+    append_probe_errors,
+    describe_deployment_problems,
+    describe_fixes,
+    format_faults,
+    format_lines,
+    get_general_advice,
+)
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
 _RECOVERY_CODE = "deploying after expiry"
@@ -229,14 +238,15 @@ def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
 def _build_outdated_alert(group: _HostGroup) -> Alert:
     first = group.hosts[0]
     is_single_host = group.count == 1
-    title, detail = describe_deployment_problems(group.hosts, group.count)
+    title, effect = describe_deployment_problems(group.hosts, group.count)
+    detail = append_probe_errors(effect, group.hosts)
     deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
-    advice = get_deployment_advice({certificate.use for certificate in first.problem_deployments})
+    advice = get_general_advice(group.hosts)
     runbook_key = first.problem_deployments[0].use.value
     if first.refusal:
         advice = first.next_step
         runbook_key = first.refusal.reason.value
-    return Alert(
+    alert = Alert(
         key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
         severity=worst_severity(certificate.severity for certificate in deployments),
         title=title,
@@ -245,22 +255,38 @@ def _build_outdated_alert(group: _HostGroup) -> Alert:
         page=_build_group_url(group, first.problem_deployments[0].title),
         runbook_key=runbook_key,
     )
+    fixes = describe_fixes(group.hosts)
+    return _replace_advice(alert, detail, f"{fixes}\n{advice}".strip()) if fixes else alert
+
+
+def _replace_advice(alert: Alert, effect: str, fixes: str) -> Alert:
+    """Return an alert that shows the agents' specific steps instead of the runbook's general advice."""
+    return replace(alert, detail=f"{effect}\n\n{fixes}", fixes=fixes)
+
+
+def _iter_chain_faults(host: HostStatus) -> Iterator[ServiceFault]:
+    for deployment in host.deployments_without_chain:
+        if deployment.installed.served is not None:
+            yield from deployment.installed.served.list_faults(ServiceFaultCode.MISSING_CHAIN)
 
 
 def _build_missing_chain_alert(group: _HostGroup) -> Alert:
     host = group.hosts[0]
     deployments = host.deployments_without_chain
-    probe = deployments[0].installed.served
-    return build_runbook_alert(
+    lines = format_faults(group.hosts, _iter_chain_faults)
+    alert = build_runbook_alert(
         f"{host.alert_key} missing chain",
         "missing chain",
         format_truncated_name_list([deployment.title for deployment in deployments]),
         _format_names(group),
-        reason=probe.why if probe else "",
+        reason=lines,
         severity=Severity.BAD,
         by=host.reported,
         page=_build_group_url(group, deployments[0].title),
     )
+    if all(fault.has_fix for fault in _iter_chain_faults(host)):
+        return _replace_advice(alert, get_runbook_entry(alert.runbook_key).summary, lines)
+    return alert
 
 
 def _build_deleted_certificate_alert(group: _HostGroup) -> Alert:
@@ -315,9 +341,13 @@ def _build_duplicated_alert(group: _HostGroup) -> Alert:
 
 def _build_manual_steps_alert(group: _HostGroup) -> Alert:
     first = group.hosts[0]
-    reason = "; ".join(group.details)
+    steps = [step for host in group.hosts for step in host.manual_steps]
+    lines = format_lines(step.message for step in steps)
     page = _build_group_url(group)
-    return build_runbook_alert(f"{first.alert_key} undone", "undone", _format_names(group), reason=reason, page=page)
+    alert = build_runbook_alert(f"{first.alert_key} undone", "undone", _format_names(group), reason=lines, page=page)
+    if any(step.has_fix for step in steps):
+        return _replace_advice(alert, get_runbook_entry(alert.runbook_key).summary, lines)
+    return alert
 
 
 def _build_crl_alert(group: _HostGroup) -> Alert:

@@ -112,6 +112,7 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
     paragraphs += [f"{alert.summary.title}. {_format_text(alert)}" for alert in listed]
     if len(others) > len(listed):
         paragraphs.append(f"Further causes, not listed here: {len(others) - len(listed):,}.")
+    host_facts = _list_host_facts(key, alerts)
     summaries = [alert.summary for alert in alerts]
     return replace(
         first.summary,
@@ -122,7 +123,9 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
         by=min((summary.by for summary in summaries if summary.by), default=None),
         worse=max((summary.worse for summary in summaries if summary.worse), default=None),
         parts=_list_parts(alerts),
-        outages=_list_outages(key, alerts),
+        outages=tuple(sorted({outage for facts in host_facts for outage in facts.outages})),
+        legacy_outages=_list_legacy_outages(host_facts),
+        fixes="",
         cause=cause,
     )
 
@@ -133,14 +136,16 @@ def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
     return tuple(part for problem in roots for part in list_notification_parts(problem))
 
 
-def _list_outages(key: str, alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
-    """Name the outages that share a host's key. The outages of other objects have their own keys or escalations."""
-    outages = set[str]()
-    for alert in alerts:
-        for problem in alert.problems:
-            if isinstance(problem.facts, HostFacts) and problem.notification_key == key:
-                outages.update(problem.facts.outages)
-    return tuple(sorted(outages))
+def _list_host_facts(key: str, alerts: Sequence[ActiveAlert]) -> list[HostFacts]:
+    """Return the problems that share a host's key. The outages of other objects have their own keys or escalations."""
+    problems = (problem for alert in alerts for problem in alert.problems if problem.notification_key == key)
+    return [problem.facts for problem in problems if isinstance(problem.facts, HostFacts)]
+
+
+def _list_legacy_outages(host_facts: Sequence[HostFacts]) -> tuple[str, ...]:
+    if all(facts.legacy_outages is None for facts in host_facts):
+        return ()
+    return tuple(sorted({outage for facts in host_facts for outage in facts.legacy_outages or facts.outages}))
 
 
 def _restore_visible_cause(alert: ActiveAlert) -> ActiveAlert:

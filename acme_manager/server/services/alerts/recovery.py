@@ -16,7 +16,7 @@ _MAX_DEPLOYMENT_TIME = timedelta(minutes=5)
 def find_recovering_certificates(state: NodeState, host: HostStatus) -> set[str]:
     """Return the keys of the urgently replaced certificates that a working agent is about to fetch."""
     is_cut_off = host.silent or host.disconnected_at or host.refusal
-    if is_cut_off or any(step.startswith("fetch ") for step in host.undone):
+    if is_cut_off or any(step.is_failed_fetch for step in host.manual_steps):
         return set()
     keys = set()
     for deployment in host.problem_deployments:

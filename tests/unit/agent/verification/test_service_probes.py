@@ -11,6 +11,7 @@ from cryptography import x509
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from acme_manager.agent.server.report import convert_probe_result_for_report
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
@@ -24,6 +25,7 @@ from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.domain.hosts.legacy_reports import translate_probe_message
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import INTERMEDIATE, ROOT
@@ -546,3 +548,30 @@ async def test_certificate_that_only_sni_selects_must_be_valid(
     host.site_leaves = {WILDCARD, own}
     host.serve(NGINX, 443, **{"": own if is_default else WILDCARD, "*.example.test": WILDCARD, SHOP: own})
     assert await host.old(ours=WILDCARD) == {"ours": [443] if is_fault else []}
+
+
+async def test_report_has_every_failing_site_and_port(host: Host) -> None:
+    sites = ("a.test", "b.test", "c.test")
+    ours = named(*sites)
+    for port in (443, 8443):
+        host.site_names = {**host.site_names, port: set(sites)}
+        host.serve(NGINX, port, **{"": named("other.test")})
+    observations = await host.sights.probe_services(InstalledCertificateIndex({"ours": ours}, {}, NOW))
+    result = await combine_observations_into_result(observations["ours"], ours, NOW)
+    probe = convert_probe_result_for_report(result, "any text", 0.0)
+    assert [(fault.code, fault.ports, fault.sites) for fault in probe.faults] == [
+        ("wrong_certificate", (443, 8443), sites)
+    ]
+    assert [fault.sites for fault in translate_probe_message(result.message, ok=False)] == [("a.test",)]
+
+
+async def test_fix_names_the_port_and_the_other_file_that_a_service_uses(host: Host) -> None:
+    old = named("a.test")
+    ours = named("a.test", version=2)
+    host.serve(LocalServiceId(unit="dovecot"), 993, **{"": old})
+    observations = await host.sights.probe_services(
+        InstalledCertificateIndex({"ours": ours}, {"/etc/old.pem": old}, NOW)
+    )
+    (fault,) = (await combine_observations_into_result(observations["ours"], ours, NOW)).faults
+    assert "for a.test on port 993" in fault.message
+    assert "To fix this: configure it to use the files in certificate_dir instead of /etc/old.pem" in fault.message

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
@@ -12,11 +12,11 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.hosts.host_report import (
-    FAILED_RELOAD_ERROR,
-    MISSING_CHAIN_WARNING,
-    NO_LONGER_LISTED_ERROR,
-    HostDeploymentStatus,
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.legacy_reports import (
+    is_quoted_by_probe,
+    quotes_order_error,
 )
 from acme_manager.server.services.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.alerts.grouping import CertificateCase
@@ -25,7 +25,7 @@ from acme_manager.server.services.hosts.status.evaluator import HostDeployment, 
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.server.services.hosts.status.refusal import RefusalReason
 
-_COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
+_OLD_VERSION_CAUSES = frozenset({ManualStepCode.RELOAD_FAILED, ManualStepCode.STALE_MOUNT})
 # What an endpoint shows if it serves the current version of a certificate in this condition.
 _ENDPOINT_SYMPTOMS = {
     ConditionCode.EXPIRED: {EndpointProblemCode.EXPIRING},
@@ -82,7 +82,7 @@ class DeploymentCauses:
         if facts.kind is HostProblemKind.REFUSED and host.refusal and host.refusal.reason is RefusalReason.EXPIRED:
             return self._installation.find_active(TOKEN_ALERT_PREFIX + host.refusal.token_id)
         if facts.kind is HostProblemKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
-            causes = [self._find_manual_step_cause(host, step) for step in host.undone]
+            causes = [self._find_manual_step_cause(host, step) for step in host.manual_steps]
             return causes[0] if all(causes) else ""
         if facts.kind is HostProblemKind.CRL:
             stopped_agent = self._stopped_agents.get(host.alert_key)
@@ -128,14 +128,16 @@ class DeploymentCauses:
         if not (host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates):
             return ""
         deployment = self._get_deployment(host, certificate_key)
-        if deployment.installed.is_server_version_refused(host.undone):
+        if deployment.installed.is_server_version_refused(host.manual_steps):
             return self._manual_steps.get(host.alert_key, "")
         identity = certificate_key.partition("/")[2]
+        steps = [step for step in host.manual_steps if step.certificate == identity]
         if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
-            return self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, f"fetch {identity}: ")
+            fetches = (step for step in steps if step.is_failed_fetch)
+            return self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, fetches)
         cause = self._find_rejected_certificate(deployment)
         if not cause and deployment.use is HostDeploymentStatus.OLD_SERVED:
-            return self._find_failed_step(host, f"{identity}: {FAILED_RELOAD_ERROR}")
+            return self._find_failed_step(host, (step for step in steps if step.code in _OLD_VERSION_CAUSES))
         return cause
 
     def _find_rejected_certificate(self, deployment: HostDeployment) -> str:
@@ -148,33 +150,32 @@ class DeploymentCauses:
         is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(served.serial, case.about.serial)
         return key if is_explained else ""
 
-    def _find_failed_step(self, host: HostStatus, prefix: str) -> str:
-        """Return the problem with which the agent reports a step that starts with `prefix`, and has no cause."""
-        if any(step.startswith(prefix) and not self._find_manual_step_cause(host, step) for step in host.undone):
+    def _find_failed_step(self, host: HostStatus, steps: Iterable[ManualStep]) -> str:
+        """Return the problem with which the agent reports these steps, if one of the steps has no cause."""
+        if any(not self._find_manual_step_cause(host, step) for step in steps):
             return self._manual_steps.get(host.alert_key, "")
         return ""
 
-    def _find_manual_step_cause(self, host: HostStatus, step: str) -> str:
-        """Return the cause of a step, which agents report as `IDENTITY: REASON` or `ACTION IDENTITY: ERROR`."""
-        subject, _, reason = step.partition(": ")
-        if NO_LONGER_LISTED_ERROR in reason:
+    def _find_manual_step_cause(self, host: HostStatus, step: ManualStep) -> str:
+        if step.code == ManualStepCode.NOT_LISTED:
             for deployment in host.deleted:
-                if subject in {deployment.id.key.partition("/")[2], deployment.installed.domain}:
+                if step.certificate in {deployment.id.key.partition("/")[2], deployment.installed.domain}:
                     deletion = self._deployments[deployment.id.key].get(host.name)  # a request may not read all hosts
                     return deletion.key if deletion else ""
-        for identity in (subject, subject.partition(" ")[2]):
-            certificate_key = f"{host.owner}/{identity}"
-            if MISSING_CHAIN_WARNING in reason and (certificate_key, host.name) in self._missing_chains:
-                return self._missing_chains[certificate_key, host.name]
-            if certificate_key in self._certificates:
-                key, case = self._certificates[certificate_key]
-                if _quotes(reason, case.condition.error):
-                    return key
-            problem = self._deployments[certificate_key].get(host.name)
-            if problem is not None:
-                served = self._get_deployment(host, certificate_key).installed.served
-                if served is not None and _quotes(served.why, reason):
-                    return problem.key
+        certificate_key = f"{host.owner}/{step.certificate}"
+        lacks_chain = step.code == ManualStepCode.MISSING_CHAIN
+        if lacks_chain and (certificate_key, host.name) in self._missing_chains:
+            return self._missing_chains[certificate_key, host.name]
+        if certificate_key in self._certificates:
+            key, case = self._certificates[certificate_key]
+            error = case.condition.error
+            if error and (step.code == ManualStepCode.ORDER_FAILED or quotes_order_error(step, error)):
+                return key
+        problem = self._deployments[certificate_key].get(host.name)
+        if problem is not None:
+            served = self._get_deployment(host, certificate_key).installed.served
+            if served is not None and (lacks_chain or is_quoted_by_probe(step, served.why)):
+                return problem.key
         return ""
 
     def _get_deployment(self, host: HostStatus, certificate_key: str) -> HostDeployment:
@@ -182,10 +183,6 @@ class DeploymentCauses:
         if self._indexed_host is None or self._indexed_host[0] is not host:
             self._indexed_host = (host, host.deployments_by_key)
         return self._indexed_host[1][certificate_key]
-
-
-def _quotes(text: str, error: str) -> bool:
-    return bool(error) and error[:_COMPARED_ERROR_CHARACTERS] in text
 
 
 def _is_same_serial(first: str, second: str) -> bool:

@@ -166,6 +166,8 @@ class HostReportRegistry:
         `can_see` selects the certificates that `sender` may report about. The state of other certificates is kept.
         """
         validate_host_report(report)
+        if self._shared.get_data_format() < formats.REPORTED_FACTS:
+            report = report.without_facts()
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
         sent = new = HostReport(owner=owner, report=report, at=to_unix_milliseconds(self._clock.now()), size=0)
@@ -418,7 +420,7 @@ class HostReportRegistry:
         delivered = host.report.redelivers or not installed.check  # only agents run checks
         outdated = self.is_outdated(installed, certificate)
         if outdated and not self._is_host_down_since_renewal(host, installed, certificate):
-            if installed.is_server_version_refused(host.report.undone):
+            if installed.is_server_version_refused(host.report.list_manual_steps()):
                 return HostDeploymentStatus.REFUSED
             if served and served.why and delivered and (host.report.redelivers or not served.ok):
                 return HostDeploymentStatus.REFUSED

@@ -29,8 +29,10 @@ from acme_manager.domain.health.status_labels import (
     REVOKED_ON_HOST_LABEL,
     UNTRUSTED_ON_HOST_LABEL,
 )
+from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
+from acme_manager.domain.text.sentences import punctuate
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
@@ -117,6 +119,21 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         return (f"{self.id.key} expired",) if self.is_expired_predecessor else ()
 
     @property
+    def legacy_outages(self) -> tuple[str, ...] | None:
+        """The `outages` that the agent's sentences alone would show; None if the agent reports no facts."""
+        installed = self.installed.without_facts()
+        return None if installed is self.installed else replace(self, installed=installed).outages
+
+    @property
+    def explaining_faults(self) -> Sequence[ServiceFault]:
+        """The failing places, if services cause this state and the agent knows a fix; otherwise empty."""
+        served = self.installed.served
+        if served is None or self.use not in {HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED}:
+            return ()
+        faults = served.faults or ()
+        return faults if any(fault.has_fix for fault in faults) else ()
+
+    @property
     def sort_key(self) -> SortKey:
         """The place in a list: the worst status first."""
         return _URGENCY_RANKS[self.use], self.title, self.id.key
@@ -137,6 +154,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     certificates: Sequence[HostDeployment]
     foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
     undone: Sequence[str]  # manual steps that its agent has left, with the reasons
+    manual_steps: Sequence[ManualStep] = ()  # the facts about `undone`
     crls: Sequence[HostCrl] = ()
     installs_crls: bool = False  # also if their state is unknown
     serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
@@ -228,7 +246,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def next_step(self) -> str:
-        """The runbook's advice for the most urgent problem; empty if there is no problem."""
+        """The agent's fix for the most urgent problem, or else the runbook's advice; empty if there is no problem."""
         if self.refusal:
             return self.refusal.advice
         if self.expiring_crls:
@@ -246,7 +264,9 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         if self.disconnected_at:
             return load_runbook_entries()["disconnected"].advice
         if problems:
-            return load_runbook_entries()[problems[0]].advice
+            faults = (fault for deployment in self.problem_deployments[:1] for fault in deployment.explaining_faults)
+            fixes = (punctuate(fault.message) for fault in faults if fault.has_fix)
+            return next(fixes, load_runbook_entries()[problems[0]].advice)
         return _EXPIRED_UNMANAGED_ADVICE if self.serves_expired_unmanaged else ""
 
     @property
@@ -378,6 +398,7 @@ class HostEvaluator:
             certificates=certificates,
             foreign=() if is_restricted else host.report.foreign,
             undone=() if is_restricted else host.report.undone,
+            manual_steps=() if is_restricted else host.report.list_manual_steps(),
             crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now(), refusal),
             installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 
-MAX_REASONS_PER_ALERT = 3  # the Hosts page has all
+_MAX_STEPS_IN_KEY = 3  # never change this number, because silences store the key
 
 
 class HostProblemKind(enum.IntEnum):
@@ -35,6 +35,7 @@ class HostFacts(NamedTuple):
     rank: float = 0.0
     certificate_key: str = ""
     outages: tuple[str, ...] = ()  # see `Alert.outages`; never change these names, because their digests are stored
+    legacy_outages: tuple[str, ...] | None = None  # see `Alert.legacy_outages`
 
 
 def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
@@ -72,11 +73,19 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
             details += (f"token {host.refusal.reason.name.lower()}",)
         worst_rank = min(deployment.severity.rank for deployment in deployments)
         for deployment in deployments:
-            yield HostFacts(host, HostProblemKind.OUTDATED, details, worst_rank, deployment.id.key, deployment.outages)
+            yield HostFacts(
+                host,
+                HostProblemKind.OUTDATED,
+                details,
+                worst_rank,
+                deployment.id.key,
+                deployment.outages,
+                deployment.legacy_outages,
+            )
     for deployment in host.deleted:
         key = deployment.id.key
         yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)
     if host.undone:  # hosts with one configuration have the same mistakes
-        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(host.undone[:MAX_REASONS_PER_ALERT]))
+        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(host.undone[:_MAX_STEPS_IN_KEY]))
     if host.unverifiable_certificates:
         yield HostFacts(host, HostProblemKind.UNVERIFIABLE)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.facts import ServiceFault
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.text.sentences import append_error
+from acme_manager.domain.text.sentences import append_error, punctuate
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
-from acme_manager.server.services.hosts.status.problems import MAX_REASONS_PER_ALERT
+
+_MAX_LINES_PER_ALERT = 10
 
 
 class _Wording(NamedTuple):
@@ -49,17 +51,56 @@ _WORDINGS_WORST_FIRST = (
 
 
 def describe_deployment_problems(hosts: Sequence[HostStatus], count: int) -> tuple[str, str]:
-    """Return the title and the detail, without advice, for the first of `count` hosts with the same problems."""
+    """Return the title and the effect for the first of `count` hosts with the same problems."""
     detail = _describe_affected_certificates(hosts[0].problem_deployments)
     probes = [deployment.installed.served for host in hosts for deployment in host.problem_deployments]
     sites = dict.fromkeys(name for probe in probes if probe is not None for name in probe.failing_sites)
     if sites:
         effect = f"Clients of {format_truncated_name_list(sites)} get the wrong certificate."
         detail = effect if len(hosts[0].problem_deployments) == 1 else f"{effect} {detail}"
-    reasons = list(dict.fromkeys(probe.why.rstrip(".") for probe in probes if probe is not None and probe.why))
-    if reasons:
-        detail = append_error(detail, f"{'; '.join(reasons[:MAX_REASONS_PER_ALERT])}.")
     return _format_title(hosts, count), detail
+
+
+def append_probe_errors(effect: str, hosts: Sequence[HostStatus]) -> str:
+    """Return the effect, followed by a line for each failed probe for which no specific fix is known."""
+    deployments = (deployment for host in hosts for deployment in host.problem_deployments)
+    probes = (deployment.installed.served for deployment in deployments if not deployment.explaining_faults)
+    errors = format_lines(probe.why for probe in probes if probe is not None)
+    return append_error(effect, errors) if errors else effect
+
+
+def describe_fixes(hosts: Sequence[HostStatus]) -> str:
+    """Return a line for each failing place with its fix; empty if the agents know no fix."""
+    return format_faults(
+        hosts, lambda host: (fault for deployment in host.problem_deployments for fault in deployment.explaining_faults)
+    )
+
+
+def get_general_advice(hosts: Sequence[HostStatus]) -> str:
+    """Return the runbook's advice for the deployments for which no specific fix is known."""
+    deployments = (deployment for host in hosts for deployment in host.problem_deployments)
+    return get_deployment_advice({deployment.use for deployment in deployments if not deployment.explaining_faults})
+
+
+def format_faults(hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[ServiceFault]]) -> str:
+    """Return a line for each selected fault. A line names its hosts, unless all hosts have the fault."""
+    hosts_by_line = dict[str, set[str]]()
+    for host in hosts:
+        for fault in select(host):
+            hosts_by_line.setdefault(fault.message, set()).add(host.name)
+    return format_lines(
+        line if len(names) == len(hosts) else f"{format_truncated_name_list(sorted(names))}: {line}"
+        for line, names in hosts_by_line.items()
+    )
+
+
+def format_lines(messages: Iterable[str]) -> str:
+    """Return the different messages of agents, one on each line, and count the messages above the limit."""
+    distinct = list(dict.fromkeys(punctuate(message) for message in messages if message))
+    lines = distinct[:_MAX_LINES_PER_ALERT]
+    if len(distinct) > len(lines):
+        lines.append(f"Further problems, not listed here: {len(distinct) - len(lines):,}.")
+    return "\n".join(lines)
 
 
 def _format_title(hosts: Sequence[HostStatus], count: int) -> str:

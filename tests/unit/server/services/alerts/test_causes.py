@@ -13,12 +13,8 @@ from acme_manager.agent.verification.probe import TlsProbeResult, select_worst_p
 from acme_manager.common.errors import HookFailed, IssuerUnavailable, StorageUnavailable
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.hosts.host_report import (
-    OLDER_VERSION_ERROR,
-    AgentHostReport,
-    InstalledCertificate,
-    ServedCertificateProbe,
-)
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.legacy_reports import OLDER_VERSION_ERROR
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds

@@ -11,12 +11,12 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.hosts.host_report import (
-    REMOVED_NAME_ERROR,
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,
     ServedCertificateProbe,
 )
+from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
 from acme_manager.domain.times import to_unix_milliseconds
 from tests.unit.server.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.server.services.catalogue.harness import DAY, CatalogueSetup, certificate, open_catalogue

@@ -41,7 +41,9 @@ class Site:
         self.headers = {ADMINISTRATORS: ADMIN} | {owner: api.token(*Scope, username=owner) for owner in OWNERS}
         self.sent: list[tuple[str, Notification]] = []
 
-    async def call(self, method: str, path: str, caller: str = ADMINISTRATORS, status: int = 200, **body: str) -> Any:
+    async def call(
+        self, method: str, path: str, caller: str = ADMINISTRATORS, status: int = 200, **body: object
+    ) -> Any:
         response = await self.api.client.open(
             f"/api/v1/{path}", method=method, headers=self.headers[caller], json=body or None
         )

@@ -8,12 +8,12 @@ import pytest
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import (
-    MISSING_CHAIN_WARNING,
     AgentHostReport,
     InstalledCertificate,
     ServedCertificateProbe,
     UnmanagedCertificate,
 )
+from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.catalogue.harness import certificate

@@ -1,0 +1,90 @@
+"""Translates the sentences of agents that report no facts. No other module may search the sentences of a report.
+
+Servers before format 32 match the same phrases, so current agents still write them. Never change a phrase or a pattern.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
+
+NO_LONGER_LISTED_ERROR = "the server no longer lists the certificate"
+REMOVED_NAME_ERROR = "the certificate no longer has that name"
+MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
+OLDER_VERSION_ERROR = "the server has an older version"
+FAILED_RELOAD_ERROR = "services may still use an earlier version of the certificate"
+_WRONG_CERTIFICATE_ERROR = re.compile(
+    r" (?:answers|serves (?:the|a self-signed|an unmanaged) certificate[^:]*?) for "
+    r"([\w.*-]+)(?:: | with another | that )"
+)
+_REMOVED_NAME_SITE = re.compile(rf" for ([\w.*-]+), but {REMOVED_NAME_ERROR}")
+_OTHER_WRONG_SITES_PREFIX = "; other sites with a wrong certificate: "
+_OTHER_WRONG_SITES = re.compile(rf"{_OTHER_WRONG_SITES_PREFIX}([\w.*, -]+)")
+_COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
+_UNRECOGNIZED = "unrecognized"  # the code of a translated step whose cause only a comparison of texts can show
+
+
+def translate_probe_message(message: str, *, ok: bool) -> tuple[ServiceFault, ...]:
+    """Return the faults that the message of a probe names."""
+    faults = []
+    if not ok:
+        sites = _parse_wrong_sites(message)
+        if sites:
+            faults.append(ServiceFault(code=ServiceFaultCode.WRONG_CERTIFICATE, sites=tuple(sites), message=message))
+        if REMOVED_NAME_ERROR in message:
+            sites = _REMOVED_NAME_SITE.findall(message)
+            faults.append(ServiceFault(code=ServiceFaultCode.NAME_REMOVED, sites=tuple(sites), message=message))
+    if MISSING_CHAIN_WARNING in message:
+        faults.append(ServiceFault(code=ServiceFaultCode.MISSING_CHAIN, message=message))
+    return tuple(faults)
+
+
+def append_other_wrong_sites(message: str, other_messages: Iterable[str]) -> str:
+    """Return a probe's message with the sites that an earlier server would find only in the other messages."""
+    sites = {site for other in other_messages for site in _parse_wrong_sites(other)}
+    other_sites = sorted(sites.difference(_parse_wrong_sites(message)))
+    return f"{message}{_OTHER_WRONG_SITES_PREFIX}{', '.join(other_sites)}" if other_sites else message
+
+
+def _parse_wrong_sites(message: str) -> list[str]:
+    sites = _WRONG_CERTIFICATE_ERROR.findall(message)
+    for listed in _OTHER_WRONG_SITES.findall(message):
+        sites += listed.split(", ")
+    return sites
+
+
+def translate_manual_step(message: str) -> ManualStep:
+    """Return the facts of a step in the form `IDENTITY: REASON` or `ACTION IDENTITY: ERROR`."""
+    subject, _, reason = message.partition(": ")
+    action, _, certificate = subject.rpartition(" ")
+    code = _UNRECOGNIZED
+    if NO_LONGER_LISTED_ERROR in reason and not action:
+        code = ManualStepCode.NOT_LISTED
+    elif MISSING_CHAIN_WARNING in reason:
+        code = ManualStepCode.MISSING_CHAIN
+    elif reason.startswith(OLDER_VERSION_ERROR) and action:
+        code = ManualStepCode.OLDER_VERSION
+    elif reason.startswith(FAILED_RELOAD_ERROR) and not action:
+        code = ManualStepCode.RELOAD_FAILED
+    return ManualStep(code=code, certificate=certificate, action=action, topic=subject, message=message)
+
+
+def derive_topic(message: str) -> str:
+    """Return the name under which earlier releases have recorded a step in the notification history."""
+    return message.partition(": ")[0]
+
+
+def quotes_order_error(step: ManualStep, error: str) -> bool:
+    """Return True if a translated step repeats the error of a failed order."""
+    return step.code == _UNRECOGNIZED and _quotes(step.message.partition(": ")[2], error)
+
+
+def is_quoted_by_probe(step: ManualStep, probe_message: str) -> bool:
+    """Return True if the message of a probe repeats the reason for a translated step."""
+    return step.code == _UNRECOGNIZED and _quotes(probe_message, step.message.partition(": ")[2])
+
+
+def _quotes(text: str, error: str) -> bool:
+    return bool(error) and error[:_COMPARED_ERROR_CHARACTERS] in text
