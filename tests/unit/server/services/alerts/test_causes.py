@@ -23,7 +23,7 @@ from tests.fakes.hierarchy import to_pem
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, DNS, send
 from tests.unit.server.services.alerts.viewers import compute_active_alerts
-from tests.unit.server.services.endpoints.monitoring import INTERMEDIATE, SHOP, open_monitor
+from tests.unit.server.services.endpoints.monitoring import INTERMEDIATE, SHOP, UPPER_INTERMEDIATE, open_monitor
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.server.services.limits.nodes import pause_new_orders
 from tests.unit.server.services.notifications.harness import Ring
@@ -226,7 +226,7 @@ async def test_failing_renewal_explains_an_expiring_endpoint(is_managed: bool, p
     async with open_monitor() as monitor:
         leaf = INTERMEDIATE.issue(SHOP, start=NOW - 89 * DAY, end=NOW + DAY)
         publish(monitor.api, SHOP, "caa", days_left=1, serial=f"{leaf.serial_number:x}" if is_managed else "")
-        monitor.network.servers["127.0.0.1"] = to_pem(leaf, INTERMEDIATE.certificate)
+        monitor.network.servers["127.0.0.1"] = to_pem(leaf, INTERMEDIATE.certificate, UPPER_INTERMEDIATE.certificate)
         await monitor.add()
         await monitor.run_checks()
         assert list(map(len, await list_subjects(monitor.api))) == problem_counts
