@@ -8,7 +8,7 @@ from acme_manager.agent.adopt import run_import_command
 from acme_manager.agent.run import OK
 from acme_manager.agent.subcommands import AgentSubcommands, ImportedRenewalFailed
 from tests.unit.agent.certbot_files import NEW, NOW, certbot
-from tests.unit.agent.harness import Host, host
+from tests.unit.agent.harness import START, Host, host
 
 __all__ = ["host"]
 
@@ -19,6 +19,7 @@ WWW = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
 async def moved(host: Host) -> Host:
     """Return a host with a certificate imported from certbot."""
     host.clock.at = NOW
+    host.server.ahead = NOW - START
     host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {host.folder}/reloaded")
     certbot(host.folder / "letsencrypt")
     assert (await run_import_command(host.runner(), host.folder / "letsencrypt"))[0] == OK
