@@ -120,7 +120,8 @@ async def _fill(api: Api, size: int) -> None:
         _add_certificate_with_host(api, number)
         _add_token(api, f"token{number}", days_left=1 + number / size, domains=(f"*.client{number}.example",))
         if number % 4 == 0:
-            _add_token(api, f"expired{number}", days_left=-2)
+            _add_token(api, f"expired{number}", days_left=-2)  # kept, because its usage is unknown
+            _add_token(api, f"finished{number}", days_left=-2, duration="1d")
         await _add_approval_request(api, number)
     for token_id in ("caller", ALICE.place["token"]):
         _add_token(api, token_id, days_left=80, scope=COMBINABLE_SCOPES)
@@ -170,7 +171,13 @@ async def _add_endpoints(api: Api, size: int) -> None:
 
 
 def _add_token(
-    api: Api, token_id: str, *, days_left: float, scope: tuple[Scope, ...] = (Scope.READ,), **fields: Any
+    api: Api,
+    token_id: str,
+    *,
+    days_left: float,
+    duration: str = "90d",
+    scope: tuple[Scope, ...] = (Scope.READ,),
+    **fields: Any,
 ) -> None:
     token = Token(
         id=token_id,
@@ -178,7 +185,7 @@ def _add_token(
         username=OWNER,
         scope=scope,
         expires=format_token_expiry(NOW + timedelta(days=days_left)),
-        duration="90d",
+        duration=duration,
         limits_reading=True,
         created_by=f"oidc {OWNER}",
         **fields,

@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.common.errors import InvalidRequest, IssuerUnavailable, NotLeader, StorageDenied, StorageUnavailable
 from acme_manager.common.ports.storage import SecretVersionInfo, VersionedValue
+from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import token_to_storage_record
 from acme_manager.domain.certificates.cleanup import CleanupAction
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
@@ -75,6 +76,8 @@ async def test_version_without_a_revocation_record_is_revoked_again_and_destroye
     storage = await build_sample_storage(secret(5), secret(60))
     async with open_cleaning(storage) as first:
         await first.cleanup.run_once()
+    for path in await storage.list(keys.REVOKED_SERIALS.build_path("certificates")):
+        await storage.purge(path)
     async with open_cleaning(storage) as second:
         await second.cleanup.run_once()
         assert (len(second.revoked), await second.destroyed()) == (1, [])
