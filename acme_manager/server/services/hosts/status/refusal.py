@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from acme_manager.domain.access.token import Token, has_token_expired, parse_token_expiry
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER, UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.state.tables import ObservableTable
 
@@ -61,11 +61,9 @@ def is_refused_while_running(host: HostReport, refusal: Refusal | None) -> bool:
 
 
 def iter_refusal_transition_times(host: HostReport, tokens: ObservableTable[Token]) -> Iterator[float]:
-    """Yield the Unix times at which a secret of the host's tokens ends."""
+    """Yield the Unix times at which the host's tokens expire."""
     for token in filter(None, map(tokens.get, host.current_senders)):
         yield parse_token_expiry(token.expires).timestamp()
-        if token.renewal is not None and token.renewal.earlier_expires:
-            yield parse_token_expiry(token.renewal.earlier_expires).timestamp()
 
 
 def _check_token(host: HostReport, token_id: str, token: Token | None, now: datetime) -> Refusal | None:
@@ -73,20 +71,13 @@ def _check_token(host: HostReport, token_id: str, token: Token | None, now: date
         return Refusal(RefusalReason.REVOKED, token_id)
     # An agent that has just been given the new secret needs some time to report with that secret.
     is_absent = host.disconnected_at or from_unix_milliseconds(host.oldest_report_time) < now - UNVERIFIED_AFTER
-    superseded_at = _find_end_of_old_secret(token, host.sender_times.get(token_id, host.at))
-    if is_absent and superseded_at is not None and superseded_at <= now:
-        return Refusal(RefusalReason.SUPERSEDED, token_id, superseded_at)
-    if is_absent and host.sent_superseded_secret:
-        return Refusal(RefusalReason.SUPERSEDED, token_id)
+    is_secret_from_person = token.renewal is None or not token.renewal.hash
+    replaced_at = from_unix_milliseconds(token.updated_at)
+    reported_at = from_unix_milliseconds(host.sender_times.get(token_id, host.at))
+    if is_absent and is_secret_from_person and reported_at < replaced_at <= now:
+        return Refusal(RefusalReason.SUPERSEDED, token_id, replaced_at)
     if has_token_expired(token, now):
         return Refusal(RefusalReason.EXPIRED, token_id, parse_token_expiry(token.expires))
+    if is_absent and host.sent_superseded_secret:
+        return Refusal(RefusalReason.SUPERSEDED, token_id)
     return None
-
-
-def _find_end_of_old_secret(token: Token, reported_at: int) -> datetime | None:
-    """Return when the secret of an agent with this last report ends; None if the agent may have the newest secret."""
-    if token.renewal is None or not token.renewal.hash:  # a person has created the newest secret
-        return from_unix_milliseconds(token.updated_at) if reported_at < token.updated_at else None
-    if token.updated_at <= reported_at + MILLISECONDS_PER_DAY:  # this agent may have renewed the token
-        return None
-    return parse_token_expiry(token.renewal.earlier_expires)

@@ -203,6 +203,20 @@ async def test_agent_that_has_lost_its_rotated_secret_is_refused_instead_of_offl
         assert "token extend" in await site.call(original), "an agent shows the response to its oldest secret"
 
 
+async def test_rotation_without_a_later_report_is_no_evidence_of_a_lost_secret():
+    async with open_site() as site:
+        _, bearer = await site.create_token("200d", machine="agent")
+        await site.report(bearer)
+        for day in (45, 46):
+            await site.go_to_day(day)
+            _, bearer = await site.harness.tokens.renew_token(bearer)
+        await site.go_to_day(199)
+        assert [host["status"] for host in await site.read("hosts")] == ["offline"]
+        await site.go_to_day(201)
+        (host,) = await site.read("hosts")
+        assert "token extend" in host["remedy"]
+
+
 async def test_refused_host_fails_with_its_certificate():
     async with open_site() as site:
         site.harness.state.publish_certificate(issued(SHOP, age=0))
