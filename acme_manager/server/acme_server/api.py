@@ -9,10 +9,10 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import Conflict, InvalidRequest, NotFound
+from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest, NotFound
 from acme_manager.domain.access.approval import parse_decision_reason
 from acme_manager.domain.access.origin import CreatorRole, Person
-from acme_manager.domain.access.token import Token, remove_issuer_grants
+from acme_manager.domain.access.token import NEVER_EXPIRES, Token, remove_issuer_grants
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -158,11 +158,12 @@ def _choose_eab_key_id(token: Token, manager: Viewer | None) -> EabKeyId:
 async def get_eab_credentials(token: Token, manager: Viewer | None) -> AcmeKeyResponse:
     """Return a token's EAB credentials and directory URLs, for its holder or for a `manager` of the token.
 
-    Raises NotFound, InvalidRequest, Conflict, StorageUnavailable.
+    Raises NotFound, InvalidRequest, AccessDenied, Conflict, StorageUnavailable.
     """
     acme = current_acme_server()
     credentials = await acme.master_secret.get_eab_credentials(token, _choose_eab_key_id(token, manager))
     if manager is not None and manager.origin.role is CreatorRole.MEMBER:
+        _reject_lasting_access_for_member(token, manager)
         token = remove_issuer_grants(token)
     if not token.has_eab_credentials:
         raise InvalidRequest(
@@ -182,6 +183,16 @@ async def get_eab_credentials(token: Token, manager: Viewer | None) -> AcmeKeyRe
     return AcmeKeyResponse(
         kid=credentials.kid, hmac_key=credentials.hmac_key, directory=default_directory, directories=directories
     )
+
+
+def _reject_lasting_access_for_member(token: Token, member: Viewer) -> None:
+    """Raise AccessDenied if a machine token would give the member an ACME account that the team may not create."""
+    is_lasting = bool(token.machine) and token.expires == NEVER_EXPIRES
+    if is_lasting and not current_services().access.tokens.may_create_lasting(token.username, member.origin):
+        raise AccessDenied(
+            "this token never expires, so only an administrator can get its EAB credentials. Select 'New ACME client' "
+            "on the Tokens page, or ask an administrator to allow lasting tokens for your team"
+        )
 
 
 def _authorize_token_access(token_id: str) -> Token:

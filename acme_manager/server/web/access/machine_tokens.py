@@ -129,7 +129,8 @@ def _get_default_duration(viewer: Viewer, params: TokenParams) -> str:
 
 
 async def _create_token(viewer: Viewer, params: TokenParams) -> tuple[Token, str]:
-    params = attrs.evolve(params, duration=params.duration or _get_default_duration(viewer, params))
+    duration = params.duration or _get_default_duration(viewer, params)
+    params = attrs.evolve(params, duration="" if duration.lower() == "never" else duration)
     token, bearer = await current_services().access.tokens.create_token(
         enforce_team_token_rules(viewer, params), origin=viewer.origin
     )

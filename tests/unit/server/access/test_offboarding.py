@@ -297,6 +297,18 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
         assert (await site.browsers["ann"].get("certificates")).status == 200
 
 
+async def test_member_gets_lasting_eab_credentials_only_if_the_team_is_allowed():
+    async with open_site() as site:
+        access = site.api.services.access
+        params = token_params(username=TEAM, scope=("create",), domains=("example.com",), machine="acme-client")
+        token, _ = await access.tokens.create_token(params)
+        browser = site.browsers["ann"]
+        form = {"id": token.id, "form_token": (await browser.get("tokens")).form("logout").values["form_token"]}
+        assert (await browser.post("acme-key", form)).status == 403
+        await access.teams.update_team(TEAM, lambda team: attrs.evolve(team, allow_lasting_tokens=True))
+        assert (await browser.post("acme-key", form)).status == 200
+
+
 async def test_token_that_is_being_created_does_not_outlive_the_offboarding(monkeypatch):
     async with open_site() as site:
         tokens = site.api.services.access.tokens

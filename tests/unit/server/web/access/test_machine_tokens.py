@@ -133,7 +133,7 @@ async def test_expired_token_is_extended_and_no_edit_undoes_that(form, duration,
 async def test_member_gets_the_secret_of_a_lasting_token_only_if_the_team_is_allowed():
     async with member() as site:
         admin = await administrator(site.api)
-        token = token_of(site.api, await submit(admin, "agent-token-create", username="shop"))
+        token = token_of(site.api, await submit(admin, "agent-token-create", username="shop", duration="never"))
         for checkbox, is_allowed in (("on", True), ((), False)):
             assert (await submit(admin, "team?owner=shop", allow_lasting_tokens=checkbox)).status == 303
             assert (await submit(admin, "team?owner=shop")).status == 303
