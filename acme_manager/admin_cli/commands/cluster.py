@@ -210,7 +210,7 @@ def _print_restore_review(review: JsonObject) -> None:
         "ACME accounts": "acme_accounts",
         "Certificates on hold": "held_certificates",
     }
-    print_section("Valid tokens from before the restore", review["tokens"], columns)
+    print_section("Tokens from before the restore", review["tokens"], columns)
     print_section("Deleted teams that are back", [{"owner": owner} for owner in review["teams"]], {"Owner": "owner"})
     entries = [
         {"kind": listed["kind"], "name": name, "change": _RESTORE_CHANGES.get(listed["change"], "unknown")}

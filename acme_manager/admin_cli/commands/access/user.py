@@ -185,8 +185,8 @@ def offboard_user(
     if not options["in_use"] and not ids_in_use <= set(options["hand_over"]):
         raise InvalidInput(
             f"credentials of {name} are in use, or their usage is unknown",
-            "Nothing was changed. Add '--in-use hand-over' to keep them all working, or '--in-use end' to end all that "
-            "you don't name with --hand-over.",
+            "Nothing was changed. Add '--in-use hand-over' to take them all over, or '--in-use end' to end all that "
+            "you don't name with --hand-over. If a token gets a new secret, give that secret to its hosts and scripts.",
         )
     kept_ids = {*options["hand_over"], *(ids_in_use if options["in_use"] == "hand-over" else ())}
     exception = f", except {len(kept_ids)} that you take over" if kept_ids else ""

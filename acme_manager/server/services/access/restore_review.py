@@ -251,7 +251,7 @@ class RestoreReviews:
                 yield token
 
     def _was_used_since(self, token: Token, review: RestoreReview) -> bool:
-        last_use = self._fetches.last_token_use(token.id)
+        last_use = self._fetches.last_token_activity(token.id)
         return last_use is not None and last_use > review.restored_at
 
     def list_suspended_users(self) -> list[str]:
