@@ -21,7 +21,7 @@ routes = Blueprint("restore_review", __name__, url_prefix="/api/v1/restore-revie
 
 
 class RestoredTokenResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A valid token whose secret is from before the restore.
+    """A token, valid or expired, whose secret is from before the restore.
 
     - `used_since`: true if the token was used after the restore. Use by its ACME accounts is not recorded.
     - `acme_accounts`: the number of ACME accounts that can order with the token's permissions.
