@@ -129,14 +129,16 @@ class InputRejected(AcmeManagerError):
     """The input is not acceptable; the caller must change it."""
 
 
-class ValidationError(msgspec.Struct, frozen=True):
+class ValidationError(msgspec.Struct, frozen=True, omit_defaults=True):
     """One error in some input.
 
-    `where` is the location of the error. `message` says what is wrong and what would be valid.
+    `where` is the location of the error. `message` says what is wrong and what would be valid. `code` identifies an
+    error on which programs act.
     """
 
     where: str
     message: str
+    code: str = ""
 
     def __str__(self) -> str:
         return f"{self.where}: {self.message}" if self.where else self.message
@@ -149,6 +151,19 @@ class InvalidRequest(InputRejected):
         super().__init__(message)
         self.where = where
         self.validation_errors = tuple(validation_errors) or (ValidationError(where, message),)
+
+
+NEW_KEY_REQUIRED_CODE = "new_key_required"
+
+
+class NewKeyRequired(InvalidRequest):
+    """The key of a CSR must not be certified again. Agents respond by generating a new key.
+
+    Agents of earlier releases ignore the code, and need "create a new key" or "create another key" in the message.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, "csr", [ValidationError("csr", message, NEW_KEY_REQUIRED_CODE)])
 
 
 class DnsCredentialsReserved(InvalidRequest):

@@ -8,6 +8,8 @@ from acme_manager.agent.server.errors import KeyRefused
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from tests.unit.agent.harness import Server, host
+from tests.unit.server.services.harness import csr_for
+from tests.unit.server.services.imports.buyer import open_buyer
 
 __all__ = ["host"]
 
@@ -24,6 +26,8 @@ LAST_RELEASE = (
     ("problem", "refused"),
     [
         ({"complaints": [{"field": "csr", "detail": LAST_RELEASE}]}, True),
+        ({"complaints": [{"field": "csr", "code": "new_key_required", "detail": "any text"}]}, True),
+        ({"complaints": [{"field": "csr", "code": "other", "detail": LAST_RELEASE}]}, False),
         ({"complaints": [{"field": "csr", "detail": "'csr' uses the compromised key: create a new key"}]}, True),
         ({"issuer_problem": {"type": BAD_CSR, "detail": "invalid public key in CSR: public key is forbidden"}}, True),
         ({"issuer_problem": {"subproblems": [{"type": BAD_CSR, "detail": "KEY_REUSE_NOT_ALLOWED"}]}}, True),
@@ -33,6 +37,17 @@ LAST_RELEASE = (
 )
 def test_key_refusal_is_distinguished_from_other_errors(problem, refused):
     assert is_key_rejection_problem(problem) is refused
+
+
+async def test_refusal_has_a_code_and_the_phrase_for_earlier_agents():
+    request = {"issuer": "test", "domain": "example.com", "csr": csr_for("example.com")}
+    async with open_buyer() as buyer:
+        await buyer.send("POST", "certificate", 201, **request)
+        await buyer.send("DELETE", "certificate/test/example.com?revoke=true&reason=keyCompromise", 204)
+        (error,) = (await buyer.send("POST", "certificate", 400, **request))["complaints"]
+    assert is_key_rejection_problem({"complaints": [error | {"detail": "any text"}]})
+    del error["code"]
+    assert is_key_rejection_problem({"complaints": [error]})
 
 
 def refuse_first_key(monkeypatch):

@@ -41,7 +41,8 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     - `type`: the URL of an explanation of this kind of error.
     - `remedy`: what to do, for people. Missing if `detail` is the only advice.
-    - `complaints`: the validation errors, one for each invalid field.
+    - `complaints`: the validation errors, one for each invalid field. The `code` `new_key_required` asks for a CSR
+      with a new key.
     - `changes`: the fields that another request has changed in the meantime.
     - `issuer_problem`: the CA's own error response.
     - `pending_approvals`: the IDs of the approval requests that must be approved first.
@@ -159,7 +160,8 @@ def _format_validation_errors(
         field = truncate_text(error.where, _MAX_FIELD_NAME_CHARACTERS)
         location = {"field": field} if field else {}
         pointer = {"pointer": f"#/{field}"} if field and in_body else {}
-        yield {**location, **pointer, "detail": truncate_text(error.message, _MAX_ITEM_CHARACTERS)}
+        code = {"code": error.code} if error.code else {}
+        yield {**location, **pointer, **code, "detail": truncate_text(error.message, _MAX_ITEM_CHARACTERS)}
 
 
 def _format_issuer_problem(problem: errors.AcmeProblemDocument) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import structlog
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, InvalidRequest, StorageDenied, Unavailable
+from acme_manager.common.errors import Conflict, InvalidRequest, NewKeyRequired, StorageDenied, Unavailable
 from acme_manager.common.ports.cluster import SharedMap
 from acme_manager.common.ports.storage import SecretVersionInfo
 from acme_manager.common.storage import keys
@@ -172,7 +172,7 @@ class RevokedSerials(RevocationLookup):
         current = self._state.certificates.get(certificate_key)
         holder = current if current is not None and derive_key_identifier(current) == key_hash else None
         if self.get_key_status(key_hash, holder) is KeyStatus.COMPROMISED:
-            raise InvalidRequest(f"invalid 'csr' parameter: {COMPROMISED_KEY_REASON}", "csr")
+            raise NewKeyRequired(f"invalid 'csr' parameter: {COMPROMISED_KEY_REASON}")
         if holder is None:
             self.require_known_key_status(key_hash, "csr")
 
@@ -223,9 +223,7 @@ class RevokedSerials(RevocationLookup):
         """Raise InvalidRequest for a CSR with a key that `retire_key` has recorded."""
         if csr and self._retired_keys.table.get(hash_public_key(parse_csr(csr).public_key_info)) is not None:
             problem = "the CSR uses the key of a certificate that was revoked"
-            raise InvalidRequest(
-                f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it", "csr"
-            )
+            raise NewKeyRequired(f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it")
 
     def remove_expired_entries(self) -> None:
         """Remove the expired entries that are only in the shared map, and those that only earlier releases used."""

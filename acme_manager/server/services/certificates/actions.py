@@ -24,6 +24,7 @@ from acme_manager.common.errors import (
     Conflict,
     EditConflict,
     InvalidRequest,
+    NewKeyRequired,
     OperationInProgress,
     StaleVersion,
 )
@@ -504,13 +505,13 @@ class CertificateService(CertificateReader):
                 f"the certificate can't be renewed with its current key, which bulk operation {requirements.new_key} "
                 "is replacing. An agent generates the new key at its next run"
             )
-            raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
+            raise NewKeyRequired(f"{message}. {_NEW_KEY_ADVICE}")
         if not current.is_key_on_server and current.revoked_at:
             message = (
                 "the certificate can't be renewed with its current key, because it was revoked and the key may be "
                 "compromised. An agent generates a new key at its next run"
             )
-            raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
+            raise NewKeyRequired(f"{message}. {_NEW_KEY_ADVICE}")
         renewal = self._state.get_renewal_state(current)
         if renewal.cause == REFUSED_KEY or self._state.serials.look_up(current).is_revoked:
             self.reject_revoked_key(requested.csr)  # an administrator may have revoked the serial number

@@ -14,6 +14,7 @@ from acme_manager.common.errors import (
     CertificateRejected,
     InvalidRequest,
     IssuerUnavailable,
+    NewKeyRequired,
     OrderHeld,
     StaleOrder,
 )
@@ -125,7 +126,7 @@ class OrderAcceptance:
         if first.kind is FlawKind.COMPROMISED_KEY:
             if record.order.url:
                 return  # the CA may have issued already, and only a fetched certificate can be refused and revoked
-            raise InvalidRequest(f"nothing was ordered, because {first.reason}", "csr")
+            raise NewKeyRequired(f"nothing was ordered, because {first.reason}")
         raise OrderHeld(f"nothing was ordered: {_describe_refusal(verdict)}")
 
     def accept(

@@ -12,7 +12,7 @@ from ipaddress import IPv6Address
 from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig
-from acme_manager.common.errors import CertificateNotFound, InvalidRequest
+from acme_manager.common.errors import CertificateNotFound, InvalidRequest, NewKeyRequired
 from acme_manager.common.storage.keys import validate_certificate_id
 from acme_manager.common.util.concurrency import compute_in_thread
 from acme_manager.domain.access.restrictions import check_token_restrictions, reject_installed_certificate
@@ -264,12 +264,9 @@ def check_csr_has_new_key(
     """Raise InvalidRequest for a CSR with the existing key, if that key must be replaced."""
     if requested.csr and existing.csr and csrs_have_same_key(requested.csr, existing.csr):
         if requirements.new_key:
-            raise InvalidRequest(
+            raise NewKeyRequired(
                 f"the CSR uses the key that bulk operation {requirements.new_key} is replacing: create a new key, "
-                "and send a CSR for the new key",
-                "csr",
+                "and send a CSR for the new key"
             )
         if reason is RevocationReason.keyCompromise or existing.revoked_at:
-            raise InvalidRequest(
-                "the CSR uses the compromised key: create a new key, and send a CSR for the new key", "csr"
-            )
+            raise NewKeyRequired("the CSR uses the compromised key: create a new key, and send a CSR for the new key")
