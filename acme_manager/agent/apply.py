@@ -25,7 +25,7 @@ from acme_manager.agent.steps.orders import CertificateOrderer
 from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.hosts.facts import ManualStepCode
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.times import format_approximate_duration
 
 _log = structlog.get_logger(__name__)
@@ -59,7 +59,7 @@ class PlanExecutor:
     context: RunContext
     backup: VaultKeyBackup | None = None
     refusal_reasons: Mapping[str, str] = attrs.field(factory=dict)  # by identity; these certificates are not ordered
-    nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a step fail
+    nonfatal_errors: list[ManualStep] = attrs.field(factory=list)  # errors that did not make a step fail
     # Received from the server in this run, by identity.
     received_certificates: dict[str, Certificate] = attrs.field(factory=dict)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity, including earlier runs

@@ -48,7 +48,7 @@ from acme_manager.agent.inspection import (
     add_safety_checks,
     inspect_installed_files,
 )
-from acme_manager.agent.manual_steps import build_general_step
+from acme_manager.agent.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.matching import complete_install_entries, list_followed_names, match_server_certificates
 from acme_manager.agent.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
@@ -389,7 +389,7 @@ class AgentRunner:
         self.metrics.role.set(ROLE_PULL_ONLY if prepared.context.config.requests_nothing else ROLE_FULL)
         if prepared.context.config == AgentConfig():
             return AgentRunResult(problems=[EMPTY_CONFIGURATION], exit_code=INCOMPLETE)
-        problems = await self._record_config_and_renew_credentials(prepared)
+        problem_steps = await self._record_config_and_renew_credentials(prepared)
 
         _log_planned_steps(prepared.steps)
         executor = PlanExecutor(
@@ -404,13 +404,14 @@ class AgentRunner:
         pre_command_errors = await hooks.run_pre_command(steps)
         if pre_command_errors:  # certificates that the server has renewed are still installed
             summary = pre_command_errors[0].partition(": ")[0]  # the command's output may contain secrets
-            problems.append(f"nothing was changed on the server, because pre_cmd_run failed: {summary}")
+            message = f"nothing was changed on the server, because pre_cmd_run failed: {summary}"
+            problem_steps.append(build_general_step(Topic.PRE_COMMAND_FAILED, message))
             prepared = replace(prepared, steps=[step for step in prepared.steps if step.action in _LOCAL_ACTIONS])
 
-        step_results, step_problems = await self._apply_steps_in_safe_order(prepared, executor)
-        problems += step_problems
+        step_results, failures = await self._apply_steps_in_safe_order(prepared, executor)
+        problem_steps += failures
         prepared = await self._merge_received_certificates(prepared, executor)
-        problems += await self.trust_files.update_all_issuers(prepared.context)
+        problem_steps += await self.trust_files.update_all_issuers(prepared.context)
 
         deployed = hooks.due_deployments.keys()
         command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
@@ -418,10 +419,11 @@ class AgentRunner:
         verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
         if not isinstance(prepared.plan_input.server, FailedServerQuery):
             manual_steps = await record_problems_and_warnings(
-                prepared, verification, problems, step_results, command_failed=bool(command_errors)
+                prepared, verification, problem_steps, command_failed=bool(command_errors)
             )
             with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
                 await self._send_host_report(prepared, verification, manual_steps, deployed)
+        problems = [step.message for step in problem_steps]
         problems += not_served
         problems += hooks.nonfatal_errors
 
@@ -449,13 +451,14 @@ class AgentRunner:
             exit_code=exit_code,
         )
 
-    async def _renew_and_save_credentials(self, context: RunContext) -> list[str]:
+    async def _renew_and_save_credentials(self, context: RunContext) -> list[ManualStep]:
         """Renew the API token if that is due, save the token and the nodes' addresses, and return the problems."""
         folder = context.common.certificate_dir
         await self.renewed_token.renew_token_if_due(context.server_client)
         token_error = await trio.to_thread.run_sync(self.renewed_token.save, folder)
         await trio.to_thread.run_sync(save_node_urls, folder, context.server_client)
-        return [token_error] if token_error else []
+        topic = Topic.RENEWAL_WITHOUT_FOLDER if folder is None else Topic.RENEWAL_NOT_SAVED
+        return [build_general_step(topic, token_error)] if token_error else []
 
     async def record_service_stopped(self) -> None:
         """Record that no run is due until the service is started again. Raises ConfigInvalid and OSError."""
@@ -481,7 +484,7 @@ class AgentRunner:
         )
         if self.reporter.last or last_report.certificates or last_report.crls:
             async with self.open_server_client(config.common) as server_client:
-                report = add_manual_steps(last_report, [build_general_step(f"run failed: {reason}")])
+                report = add_manual_steps(last_report, [build_general_step(Topic.RUN_FAILED, f"run failed: {reason}")])
                 await self.reporter.send_report_if_due(server_client, report, unix_now)
 
     async def _deliver_to_destinations(self, prepared: PreparedRun) -> DeliveryPassResult:
@@ -586,18 +589,19 @@ class AgentRunner:
                 context.server_client, self.verifier.prober.discovered, context.unix_now
             )
 
-    async def _record_config_and_renew_credentials(self, prepared: PreparedRun) -> list[str]:
+    async def _record_config_and_renew_credentials(self, prepared: PreparedRun) -> list[ManualStep]:
         """Record configuration changes, and renew the agent's credentials. Return the problems."""
         invalid = prepared.loaded.load_error
-        problems: list[str] = []
+        problems: list[ManualStep] = []
         if invalid:
-            problems.append(
-                f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"
-            )
+            message = f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"
+            problems.append(build_general_step(Topic.CONFIGURATION_INVALID, message))
         record_installed = partial(record_installed_certificates, prepared.plan_input)
-        await prepared.context.state_file.apply_change(record_installed, problems)
-        with collecting_state_write_errors(problems):
+        write_errors: list[str] = []
+        await prepared.context.state_file.apply_change(record_installed, write_errors)
+        with collecting_state_write_errors(write_errors):
             await record_config_changes(prepared, self.flags)
+        problems += [build_general_step(Topic.STATE_NOT_WRITTEN, error) for error in write_errors]
         problems += await self._renew_and_save_credentials(prepared.context)
         return problems
 
@@ -618,7 +622,7 @@ class AgentRunner:
 
     async def _apply_steps_in_safe_order(
         self, prepared: PreparedRun, executor: PlanExecutor
-    ) -> tuple[list[PlannedStepResult], list[str]]:
+    ) -> tuple[list[PlannedStepResult], list[ManualStep]]:
         """Apply all steps, irreversible steps after the others and deletions last. Return results and problems."""
         path = Path(self.flags.config_path)
         deletions = [step for step in prepared.steps if step.action in _DELETIONS]
@@ -628,28 +632,31 @@ class AgentRunner:
             [step for step in prepared.steps if not step.final],
             max_concurrency=_MAX_CONCURRENT_STEPS,
         )
-        postponed: list[str] = []
+        postponed: list[ManualStep] = []
         for steps in filter(None, (replacements, deletions)):
             # The old certificate may be in use until its replacement is installed.
             if steps is deletions and any(
                 result.problem or result.order_pending for result in results if not result.step.held
             ):
-                postponed.append(
+                message = (
                     f"{len(steps)} deletion(s) postponed until the steps for all other certificates have succeeded"
                 )
+                postponed.append(build_general_step(Topic.DELETIONS_POSTPONED, message, len(steps)))
             elif not await wait_until_file_settles(path, prepared.loaded.digest, self.clock):
-                postponed.append(
+                message = (
                     f"{len(steps)} step(s) postponed to the next run, because the configuration file is being changed"
                 )
+                postponed.append(build_general_step(Topic.CONFIGURATION_CHANGING, message, len(steps)))
             else:
                 results += await map_concurrently(executor.apply_step, steps, max_concurrency=_MAX_CONCURRENT_STEPS)
         skipped_deletions = len(deletions) - sum(result.step.action in _DELETIONS for result in results)
         self.metrics.deletions_held_back.set(skipped_deletions + sum(step.held for step in prepared.steps))
-        return results, [
-            *(result.problem for result in results if result.problem),
-            *postponed,
-            *executor.nonfatal_errors,
+        failures = [
+            build_certificate_step(result.problem_code, result.step.identity, result.problem, result.step.action)
+            for result in results
+            if result.problem
         ]
+        return results, [*failures, *postponed, *executor.nonfatal_errors]
 
 
 async def _delete_expired_retained_keys(plan_input: PlanInput, server: Mapping[str, Certificate]) -> None:

@@ -8,13 +8,12 @@ from functools import partial
 
 import attrs
 
-from acme_manager.agent.apply import PlannedStepResult
 from acme_manager.agent.config.model import InstallEntry
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.inspection import (
     absolute_config_path,
 )
-from acme_manager.agent.manual_steps import build_certificate_step, build_general_step
+from acme_manager.agent.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.matching import find_read_only_identities
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
@@ -103,8 +102,7 @@ async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> Non
 async def record_problems_and_warnings(
     prepared: PreparedRun,
     verification: DeploymentVerificationResult,
-    problems: Sequence[str],
-    step_results: Sequence[PlannedStepResult],
+    problems: Sequence[ManualStep],
     *,
     command_failed: bool,
 ) -> Sequence[ManualStep]:
@@ -115,9 +113,12 @@ async def record_problems_and_warnings(
         if not entry.known and entry.text != CONFIGURATION_WARNING
     ]
     recent_warnings.clear()
-    warnings = [f"{entry.text}: {entry.about}" for entry in logged]
-    warnings += [f"{CONFIGURATION_WARNING} about {entry.where}: {entry.message}" for entry in prepared.loaded.warnings]
-    warning_steps = list(map(build_general_step, warnings))
+    warning_steps = [
+        build_general_step(Topic.SUBJECT_ONLY, f"{entry.text}: {entry.about}", entry.text) for entry in logged
+    ]
+    for warning in prepared.loaded.warnings:
+        message = f"{CONFIGURATION_WARNING} about {warning.where}: {warning.message}"
+        warning_steps.append(build_general_step(Topic.CONFIGURATION_WARNING, message, warning.where))
     warning_steps += [
         build_certificate_step(ManualStepCode.MISSING_CHAIN, identity, f"{identity}: {result.message}")
         for identity, result in verification.results.items()
@@ -128,7 +129,7 @@ async def record_problems_and_warnings(
     def without_manual_actions(steps: Sequence[ManualStep]) -> list[ManualStep]:
         return [step for step in steps if not any(reason in step.message for _, reason in actions.values())]
 
-    problem_steps = without_manual_actions(_build_problem_steps(problems, step_results))
+    problem_steps = without_manual_actions(problems)
     warning_steps = without_manual_actions(warning_steps)
     record_last_run = partial(
         attrs.evolve,
@@ -142,15 +143,3 @@ async def record_problems_and_warnings(
         build_certificate_step(code, identity, f"{identity}: {reason}") for identity, (code, reason) in actions.items()
     ]
     return *action_steps, *problem_steps, *warning_steps
-
-
-def _build_problem_steps(problems: Sequence[str], step_results: Sequence[PlannedStepResult]) -> list[ManualStep]:
-    """Return a run's problems in their order, with the facts of the planned steps that have failed."""
-    failures = {
-        result.problem: build_certificate_step(
-            result.problem_code, result.step.identity, result.problem, result.step.action
-        )
-        for result in step_results
-        if result.problem
-    }
-    return [failures.get(problem) or build_general_step(problem) for problem in problems]

@@ -23,6 +23,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.crl_selection import CrlSelector
 from acme_manager.agent.files.folders import create_folder_with_parents
 from acme_manager.agent.files.install import read_text_or_empty
+from acme_manager.agent.manual_steps import Topic, build_general_step
 from acme_manager.agent.root_selection import select_roots
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, LocalDeploymentState
@@ -30,6 +31,7 @@ from acme_manager.common.net.system_roots import read_system_roots
 from acme_manager.common.util.concurrency import run_folder_io_in_thread
 from acme_manager.common.util.files import open_for_atomic_replace
 from acme_manager.domain.certificates.client_validation import TrustStore
+from acme_manager.domain.hosts.facts import ManualStep
 from acme_manager.domain.hosts.host_report import MAX_CRLS
 from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expiry
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
@@ -49,7 +51,7 @@ class TrustFileUpdater:
 
     _failed_issuers: set[str] = attrs.field(factory=set, init=False)
 
-    async def update_all_issuers(self, context: RunContext) -> Sequence[str]:
+    async def update_all_issuers(self, context: RunContext) -> Sequence[ManualStep]:
         """Update the files of the issuers in `trust`, and return the problems.
 
         Files of issuers that are no longer configured are updated too, because a service may still use them.
@@ -57,7 +59,7 @@ class TrustFileUpdater:
         common = context.common
         if common.certificate_dir is None:
             return []
-        problems = list[str]()
+        problems = list[ManualStep]()
         self._failed_issuers.clear()
         installed_issuers = await trio.to_thread.run_sync(_list_issuers_with_installed_crl, common.certificate_dir)
         for issuer in dict.fromkeys((*common.trust, *installed_issuers)):
@@ -68,13 +70,13 @@ class TrustFileUpdater:
                 reasons = [str(error)] if issuer in common.trust else []
             if reasons:
                 self._failed_issuers.add(issuer)
-            problems += [f"{trust_files_identity(issuer)}: {reason}" for reason in reasons]
+            problems += [_build_trust_step(issuer, reason) for reason in reasons]
         crls = await find_most_urgent_crls(common.certificate_dir)
         context.metrics.crls.set_installed_crls(crls)
         for crl in crls:
             warning = format_crl_expiry_warning(crl, context.clock.now())
             if warning:
-                problems.append(f"{trust_files_identity(crl.issuer)}: {warning}")
+                problems.append(_build_trust_step(crl.issuer, warning))
         return problems
 
     async def list_crls_for_report(self, certificate_dir: Path | None) -> tuple[InstalledCrl, ...]:
@@ -243,3 +245,8 @@ def _write_world_readable_files(files: Mapping[Path, str], folder_mode: int | No
         with open_for_atomic_replace(path) as file:
             os.fchmod(file.fileno(), _FILE_MODE)
             file.write(text.encode())
+
+
+def _build_trust_step(issuer: str, reason: str) -> ManualStep:
+    identity = trust_files_identity(issuer)
+    return build_general_step(Topic.SUBJECT_ONLY, f"{identity}: {reason}", identity)

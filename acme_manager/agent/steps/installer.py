@@ -22,6 +22,7 @@ from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.key_origins import AgentKey
+from acme_manager.agent.manual_steps import Topic, build_general_step
 from acme_manager.agent.planning.model import PlannedStep
 from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState
 from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate
@@ -29,6 +30,7 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.hosts.facts import ManualStep
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
@@ -40,7 +42,7 @@ class CertificateInstaller:
 
     context: RunContext
     backup: VaultKeyBackup | None
-    nonfatal_errors: list[str]  # failed backups are added
+    nonfatal_errors: list[ManualStep]  # failed backups are added
     received_certificates: dict[str, Certificate]  # stored certificates are added, by identity
 
     def installs_files(self, identity: str) -> bool:
@@ -156,7 +158,8 @@ class CertificateInstaller:
                 err=str(error),
                 alerted_as="undone",
             )
-            self.nonfatal_errors.append(f"{step.identity} could not be backed up: {error}")
+            message = f"{step.identity} could not be backed up: {error}"
+            self.nonfatal_errors.append(build_general_step(Topic.BACKUP_FAILED, message, step.identity))
             return False
         return True
 

@@ -24,6 +24,14 @@ _OTHER_WRONG_SITES_PREFIX = "; other sites with a wrong certificate: "
 _OTHER_WRONG_SITES = re.compile(rf"{_OTHER_WRONG_SITES_PREFIX}([\w.*, -]+)")
 _COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
 _UNRECOGNIZED = "unrecognized"  # the code of a translated step whose cause only a comparison of texts can show
+_TRANSLATED_STEP_CODES = frozenset(
+    {
+        ManualStepCode.NOT_LISTED,
+        ManualStepCode.MISSING_CHAIN,
+        ManualStepCode.OLDER_VERSION,
+        ManualStepCode.RELOAD_FAILED,
+    }
+)
 
 
 def translate_probe_message(message: str, *, ok: bool) -> tuple[ServiceFault, ...]:
@@ -71,9 +79,12 @@ def translate_manual_step(message: str) -> ManualStep:
     return ManualStep(code=code, certificate=certificate, action=action, topic=subject, message=message)
 
 
-def derive_topic(message: str) -> str:
-    """Return the name under which earlier releases have recorded a step in the notification history."""
-    return message.partition(": ")[0]
+def identify_step(step: ManualStep) -> str:
+    """Return the facts that identify a step, limited to the facts that a translation yields too.
+
+    The result therefore stays the same when the agent is upgraded.
+    """
+    return f"{step.subject} ({step.code if step.code in _TRANSLATED_STEP_CODES else ManualStepCode.OTHER})"
 
 
 def quotes_order_error(step: ManualStep, error: str) -> bool:

@@ -93,6 +93,14 @@ def build_host_problem_key(facts: HostFacts) -> str:
     return f"{facts.host.alert_key} {_get_stored_kind(facts).name} {detail}"
 
 
+def list_former_host_problem_keys(facts: HostFacts) -> tuple[str, ...]:
+    """Return the keys under which earlier releases silence a host's problem: manual steps by their messages."""
+    if facts.kind is not HostProblemKind.MANUAL_STEPS:
+        return ()
+    messages = tuple(facts.host.undone[: len(facts.details)])
+    return (build_host_problem_key(facts._replace(details=messages)),)
+
+
 def _get_stored_kind(facts: HostFacts) -> HostProblemKind:
     """Return the kind in a problem's keys. Earlier releases reported a refused agent as disconnected or offline."""
     if facts.kind is not HostProblemKind.REFUSED:

@@ -27,7 +27,11 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 from acme_manager.domain.times import parse_timestamp
-from acme_manager.server.services.alerts.compatibility import build_host_problem_key, get_host_notification_key
+from acme_manager.server.services.alerts.compatibility import (
+    build_host_problem_key,
+    get_host_notification_key,
+    list_former_host_problem_keys,
+)
 from acme_manager.server.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.server.services.alerts.grouping import worst_severity
 from acme_manager.server.services.alerts.node_state import NodeState
@@ -54,7 +58,6 @@ from acme_manager.server.services.hosts.status.texts import (
     describe_deployment_problems,
     describe_fixes,
     format_faults,
-    format_lines,
     get_general_advice,
 )
 
@@ -154,6 +157,7 @@ def build_problems_of_host(
         problems[kind, details] = [
             Problem(
                 key=build_host_problem_key(facts),
+                former_keys=list_former_host_problem_keys(facts),
                 code=alert.runbook_key,
                 subject=subject,
                 severity=alert.severity,
@@ -342,7 +346,7 @@ def _build_duplicated_alert(group: _HostGroup) -> Alert:
 def _build_manual_steps_alert(group: _HostGroup) -> Alert:
     first = group.hosts[0]
     steps = [step for host in group.hosts for step in host.manual_steps]
-    lines = format_lines(step.message for step in steps)
+    lines = format_faults(group.hosts, attrgetter("manual_steps"))
     page = _build_group_url(group)
     alert = build_runbook_alert(f"{first.alert_key} undone", "undone", _format_names(group), reason=lines, page=page)
     if any(step.has_fix for step in steps):

@@ -6,6 +6,7 @@ import enum
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from acme_manager.domain.hosts.legacy_reports import identify_step
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 
 _MAX_STEPS_IN_KEY = 3  # never change this number, because silences store the key
@@ -86,6 +87,7 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
         key = deployment.id.key
         yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)
     if host.undone:  # hosts with one configuration have the same mistakes
-        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(host.undone[:_MAX_STEPS_IN_KEY]))
+        steps = sorted(map(identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))
+        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(steps))
     if host.unverifiable_certificates:
         yield HostFacts(host, HostProblemKind.UNVERIFIABLE)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from acme_manager.domain.hosts.facts import ServiceFault
+from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, punctuate
@@ -82,8 +82,10 @@ def get_general_advice(hosts: Sequence[HostStatus]) -> str:
     return get_deployment_advice({deployment.use for deployment in deployments if not deployment.explaining_faults})
 
 
-def format_faults(hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[ServiceFault]]) -> str:
-    """Return a line for each selected fault. A line names its hosts, unless all hosts have the fault."""
+def format_faults(
+    hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[ServiceFault | ManualStep]]
+) -> str:
+    """Return a line for each selected fault or step. A line names its hosts, unless it applies to all hosts."""
     hosts_by_line = dict[str, set[str]]()
     for host in hosts:
         for fault in select(host):

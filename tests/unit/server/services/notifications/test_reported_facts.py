@@ -8,8 +8,9 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.agent.manual_steps import build_certificate_step
+from acme_manager.agent.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.server.report import add_manual_steps
+from acme_manager.domain.alerts.silence import compute_subject_digest, record_levels
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts import legacy_reports
 from acme_manager.domain.hosts.facts import ManualStepCode, ServiceFault
@@ -20,6 +21,7 @@ from acme_manager.domain.hosts.host_report import (
     host_report_to_json,
 )
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.server.actions import silences
 from acme_manager.server.services.hosts.reports.record import decode_host_report, encode_host_report
 from tests.unit.server.services.alerts.viewers import compute_active_alerts
 from tests.unit.server.services.harness import NOW
@@ -46,6 +48,7 @@ SITUATIONS = {
     "chain": {"served": probe("missing_chain", CHAIN, ok=True), "steps": [step("missing_chain", CHAIN)]},
     "reload": {"served": OLD, "steps": [step("reload_failed", legacy_reports.FAILED_RELOAD_ERROR)]},
     "fetch": {"fingerprint": "old", "steps": [step("other", "the disk is full", "fetch")]},
+    "general": {"steps": [build_general_step(Topic.RUN_FAILED, "run failed: no memory")]},
     "restore": {"fingerprint": "new", "steps": [step("older_version", legacy_reports.OLDER_VERSION_ERROR, "fetch")]},
 }
 
@@ -100,15 +103,38 @@ async def test_neither_an_upgrade_nor_random_sentences_change_anything(name, mon
         )
 
 
-@pytest.mark.parametrize("name", ["sites", "chain", "reload"])
-async def test_upgrade_ends_no_silence(name, monkeypatch):
+@pytest.mark.parametrize("name", ["sites", "chain", "reload", "general"])
+async def test_neither_an_upgrade_nor_random_sentences_end_a_silence(name, monkeypatch):
     async with open_site(monkeypatch) as site:
         body = await build_report(site, **SITUATIONS[name])
         with pytest.MonkeyPatch.context() as before_upgrade:
             before_upgrade.setattr(formats, "REPORTED_FACTS", formats.NEWEST + 1)
             await send(site, body)
         await site.silence("web", "alice", duration="1d")
+        for report in (body, scramble(body, random.Random(name))):
+            await send(site, report)
+            (alert,) = await site.call("GET", "alerts?q=web", "alice")
+            assert alert["silenced_until"]
+
+
+async def test_hosts_with_the_same_steps_share_a_notification(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        body = await build_report(site, [step("other", "disk full")])
+        assert await send(site, body) == 1
+        assert await send(site, scramble(body, random.Random(0)) | {"host": "web2"}) == 0
+        (alert,) = await compute_active_alerts(site.api.services, "alice")
+        assert "web: test/shop.test: disk full" in alert.summary.detail
+
+
+async def test_silences_of_manual_steps_are_shared_with_format_32(monkeypatch):
+    digest = compute_subject_digest("host alice/web MANUAL_STEPS test/shop.test: disk full")
+    async with open_site(monkeypatch) as site:
+        body = await build_report(site, [step("other", "disk full")])
         await send(site, body)
+        monkeypatch.setattr(silences, "record_levels", lambda subjects: {digest: record_levels(subjects)[digest]})
+        await site.silence("web", "alice", duration="1d")
+        await send(site, scramble(body, random.Random(0)) | {"host": "web2"})  # a separate alert in format 32
+        await send(site, await build_report(site) | {"host": "web2"})
         (alert,) = await site.call("GET", "alerts?q=web", "alice")
         assert alert["silenced_until"]
 
