@@ -142,7 +142,7 @@ class BulkOperationPreviewer:
             issuer = operation.to or certificate.next_issuer
             issuers[issuer] += 1
             owners[certificate.owner] += 1
-            if certificate.csr:
+            if not certificate.is_key_on_server:
                 host_keys += 1
             if certificate.key_holder is KeyHolder.CLIENT:
                 clients += 1

@@ -95,10 +95,10 @@ class CsrService:
         if existing is None and not params.domain:
             raise _build_missing_domain_error(target.id)
         base = existing.certificate if existing else Certificate()
-        if base.csr:
-            pending = self._get_host_csr(params, base, target)
-        else:
+        if base.is_key_on_server:
             pending = await self._create_server_csr(caller, params, base, target)
+        else:
+            pending = self._get_host_csr(params, base, target)
         if self.has_compromised_key(pending):
             raise _build_compromised_key_error(pending)
         if pending is not target.pending:
@@ -168,7 +168,9 @@ def _has_same_content(pending: PendingCsr, csr: bytes) -> bool:
 
 def _build_compromised_key_error(pending: PendingCsr) -> Conflict:
     key = pending.certificate.key
-    next_step = "let the host's agent send a CSR for a new key" if pending.certificate.csr else "repeat the request"
+    next_step = "repeat the request"
+    if not pending.certificate.is_key_on_server:
+        next_step = "let the host's agent send a CSR for a new key"
     return Conflict(
         f"the CSR of {shorten_id(key)} can't be used, because its key was reported as compromised: cancel any pending "
         f"CSR in the web UI or with 'acme-manager certificate cancel-csr {shorten_id(key)}', and {next_step}"

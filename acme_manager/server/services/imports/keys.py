@@ -22,7 +22,7 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     encode_quoted_text,
 )
-from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.issued import IssuedCertificate, parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.imports.chain import ImportedLeaf
@@ -123,7 +123,7 @@ def _find_version_with_key(
 ) -> StoredCertificate | None:
     for stored in _iter_own_versions(history):
         certificate = stored.certificate
-        is_key_available = (stored.private_key or certificate.csr) and certificate.renewer is not Renewer.CLIENT
+        is_key_available = stored.private_key or certificate.key_holder is KeyHolder.HOST
         is_match = extract_leaf_public_key(stored.cert) == leaf.public_key
         if is_key_available and is_match and _may_change(caller, certificate):
             return stored
@@ -165,6 +165,6 @@ def _merge_settings(with_key: Certificate, current: StoredCertificate | None) ->
     """Return the settings for the key of a CSR or an earlier version: the host's request, or the current settings."""
     if current is None:
         return with_key
-    if with_key.csr:
+    if not with_key.is_key_on_server:
         return replace(with_key, renewal_note=current.certificate.renewal_note)
     return replace(current.certificate, domain=with_key.domain, san=with_key.san, quoted_csr=with_key.quoted_csr)

@@ -33,7 +33,8 @@ def fields_requiring_reissue(current: Certificate, requested: Certificate, move_
     fields += [field for field in REISSUE_FIELDS if getattr(current, field) != getattr(requested, field)]
     if is_move(current, move_to):
         fields.append("move_to")
-    if not (current.csr or requested.csr) and _effective_key_type(current) != _effective_key_type(requested):
+    keeps_key_on_server = current.is_key_on_server and requested.is_key_on_server
+    if keeps_key_on_server and _effective_key_type(current) != _effective_key_type(requested):
         fields.append("key_type")
     return fields if _has_same_names(current, requested) or "domain" in fields else [*fields, "san"]
 
@@ -141,7 +142,7 @@ def apply_required_key_type(
     requested: Certificate, current: Certificate, requirements: BulkOperationRequirements
 ) -> Certificate:
     """Apply the key type that a bulk operation requires, unless the request has a CSR or changes the type itself."""
-    keeps_key_type = not requested.csr and _effective_key_type(requested) == _effective_key_type(current)
+    keeps_key_type = requested.is_key_on_server and _effective_key_type(requested) == _effective_key_type(current)
     return (
         replace(requested, key_type=requirements.new_key_type)
         if keeps_key_type and requirements.new_key_type

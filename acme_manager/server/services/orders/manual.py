@@ -60,7 +60,7 @@ class ManualOrders:
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work for a validated request or update. Raises Conflict, InvalidRequest."""
         self.check_available()
-        if revoke is not None and not requested.csr:  # agents with `revoke_on_update` must still get their order
+        if revoke is not None and requested.is_key_on_server:  # agents with `revoke_on_update` get their order
             raise InvalidRequest(MANUAL_REVOCATION_MESSAGE, "revoke")
         return CertificateJobSpec(
             id=requested.id,
@@ -78,7 +78,7 @@ class ManualOrders:
                 chain = PemBundle.from_stored_certificate(current).fullchain
                 updated = self.build_edited_version(requested, chain, current, version)
                 return await self._issuing.store.write(updated, expected=version)
-        if not requested.csr:
+        if requested.is_key_on_server:
             raise InvalidRequest(MANUAL_ORDER_MESSAGE, "issuer")
         is_new = await self._store_host_csr(requested, current)
         error_class = OrderInProgress if is_new else CsrStillPending
