@@ -50,7 +50,10 @@ class AgentEndpointChecker:
 
             async def check_endpoint(endpoint_id: str) -> None:
                 report = await self._prober.probe(
-                    due.endpoints[endpoint_id], policy, due.confirmed.get(endpoint_id, ())
+                    due.endpoints[endpoint_id],
+                    policy,
+                    due.confirmed.get(endpoint_id, ()),
+                    due.key_types.get(endpoint_id, ()),
                 )
                 try:
                     async with self._sending:

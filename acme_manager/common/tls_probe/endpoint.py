@@ -14,12 +14,13 @@ import trio
 from acme_manager.common.net.errors import iter_error_chain
 from acme_manager.common.tls_probe.advice import describe_endpoint_failure
 from acme_manager.common.tls_probe.handshake import is_ip_address
-from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.common.tls_probe.sampling import sample_address
+from acme_manager.common.tls_probe.leaf import ECDSA, RSA, LeafCertificate
+from acme_manager.common.tls_probe.sampling import Answer, sample_address
 from acme_manager.common.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.common.util.concurrency import BurstLimiter, flatten_exception_group, map_concurrently
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.endpoints.address_policy import AddressPolicy, IpAddress
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import (
@@ -50,11 +51,16 @@ class EndpointProber:
         self._bursts = BurstLimiter()
 
     async def probe(
-        self, endpoint: MonitoredEndpoint, policy: AddressPolicy, confirmed: Collection[str] = ()
+        self,
+        endpoint: MonitoredEndpoint,
+        policy: AddressPolicy,
+        confirmed: Collection[str] = (),
+        key_types: Collection[str] = (),
     ) -> EndpointProbeReport:
         """Return what each address serves. Failures are a part of the report.
 
-        `confirmed` has the SHA-256 fingerprints of the certificates for which one handshake is enough.
+        `confirmed` has the SHA-256 fingerprints of the certificates for which one handshake is enough. `key_types` are
+        requested too, if the default certificate has another key type.
         """
         if endpoint.starttls not in {"", *STARTTLS_PROTOCOLS}:
             return EndpointProbeReport(error=f"STARTTLS for '{endpoint.starttls}' needs a newer release")
@@ -66,7 +72,8 @@ class EndpointProber:
         except (OSError, ValueError) as error:
             return EndpointProbeReport(error=f"the name can't be resolved: {error}")
         selected = addresses[:MAX_ADDRESSES_PER_ENDPOINT]
-        reports_by_address = await map_concurrently(partial(self._probe_address, endpoint, policy, confirmed), selected)
+        probe_address = partial(self._probe_address, endpoint, policy, confirmed, {RSA, ECDSA}.intersection(key_types))
+        reports_by_address = await map_concurrently(probe_address, selected)
         # Each address gets a place in the report before any address gets a second place.
         turns = chain.from_iterable(zip_longest(*reports_by_address))
         reports = [report for report in turns if report is not None][:MAX_ADDRESSES_PER_ENDPOINT]
@@ -84,7 +91,12 @@ class EndpointProber:
         return {ip_address(socket_address[0]) for *_, socket_address in address_infos}
 
     async def _probe_address(
-        self, endpoint: MonitoredEndpoint, policy: AddressPolicy, confirmed: Collection[str], address: IpAddress
+        self,
+        endpoint: MonitoredEndpoint,
+        policy: AddressPolicy,
+        confirmed: Collection[str],
+        key_types: Collection[str],
+        address: IpAddress,
     ) -> list[AddressProbeReport]:
         """Return a report for each chain that an address serves, or one report with the error."""
         await self._bursts.wait_for_turn()
@@ -97,20 +109,41 @@ class EndpointProber:
         report = partial(AddressProbeReport, address=target.host)
         describe_failure = partial(describe_endpoint_failure, target, endpoint.requested_name)
         timeout = _ADDRESS_TIMEOUT_SECONDS + (_SMTP_GREETING_DELAY_SECONDS if endpoint.starttls == "smtp" else 0)
+        default_leaves: list[LeafCertificate] = []
+
+        def select_key_types(default: LeafCertificate) -> Collection[str]:
+            default_leaves.append(default)
+            return key_types if is_name_covered(default.names, endpoint.requested_name) else ()
+
+        def list_leaves(answer: Answer) -> list[LeafCertificate]:
+            default, *others = (
+                answer  # for a key type that the site lacks, a server may send another site's certificate
+            )
+            return [default, *(leaf for leaf in others if is_name_covered(leaf.names, endpoint.requested_name))]
+
         try:
             sample = await sample_address(
                 target,
                 endpoint.requested_name,
-                needs_series=lambda answer: answer[0].fingerprint.hex() not in confirmed,
+                needs_series=lambda answer: any(
+                    leaf.fingerprint.hex() not in confirmed for leaf in list_leaves(answer)
+                ),
+                select_key_types=select_key_types,
                 answer_timeout=timeout,
             )
         except (TlsUnavailable, ProbeInconclusive) as error:
+            if default_leaves:
+                unchecked = report(
+                    error=f"the certificate of the other key type was not checked: {error}", skipped=True
+                )
+                return [_build_chain_report(target.host, default_leaves[0]), unchecked]
             if address.version == 6 and _is_missing_route(error):
                 return [report(error=_NO_IPV6_ROUTE, skipped=True)]
             return [report(error=describe_failure(error))]
         except UNREADABLE_X509:
             return [report(error="the certificate can't be parsed")]
-        return [_build_chain_report(target.host, leaf) for answer in sample.answers for leaf in answer]
+        leaves = dict.fromkeys(leaf for answer in sample.answers for leaf in list_leaves(answer))
+        return [_build_chain_report(target.host, leaf) for leaf in leaves]
 
 
 def _build_chain_report(address: str, leaf: LeafCertificate) -> AddressProbeReport:

@@ -179,7 +179,7 @@ async def _fetch_certificate_for_key_type(check: ProbeTarget, name: str, key_typ
         )
     except (trio.TooSlowError, OSError) as error:
         raise ProbeInconclusive(
-            "the server's default certificate has a different key type, and the agent could not request the "
+            "the server's default certificate has a different key type, and the probe could not request the "
             f"{key_type} certificate"
         ) from error
     if leaf is None:

@@ -41,7 +41,7 @@ async def sample_address(
     name: str,
     *,
     needs_series: Callable[[Answer], bool],
-    select_key_types: Callable[[LeafCertificate], Iterable[str]] = lambda _default: (),
+    select_key_types: Callable[[LeafCertificate], Iterable[str]],
     known_servers: int = 0,
     answer_timeout: float = math.inf,
 ) -> AddressSample:
@@ -54,11 +54,15 @@ async def sample_address(
     the server may limit the rate of connections.
     """
 
+    # A series omits the key types that the first answer lacks, because each refused request starts a process.
+    missing_key_types: dict[LeafCertificate, set[str]] = {}  # by the default certificate
+
     async def fetch_answer() -> Answer:
         with trio.move_on_after(answer_timeout):
             default = await fetch_served_certificate(target, name)
             leaves = [default]
-            for key_type in sorted(set(select_key_types(default)) - {"", default.key_type}):
+            omitted_key_types = {"", default.key_type, *missing_key_types.get(default, ())}
+            for key_type in sorted(set(select_key_types(default)) - omitted_key_types):
                 with suppress(TlsHandshakeRefused):  # the server has no certificate of this type
                     leaves.append(await fetch_served_certificate(target, name, key_type))
             return tuple(dict.fromkeys(leaves))
@@ -67,6 +71,9 @@ async def sample_address(
     answers = [await fetch_answer()]
     interruption = None
     if needs_series(answers[0]):
+        first_default = answers[0][0]
+        served_key_types = {leaf.key_type for leaf in answers[0]}
+        missing_key_types[first_default] = set(select_key_types(first_default)) - served_key_types
         with trio.move_on_after(_SERIES_TIMEOUT_SECONDS):
             try:
                 for _ in range(_count_series_handshakes(target, known_servers)):

@@ -16,10 +16,12 @@ class DueChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The endpoints that an agent should check now, by ID, the longest due first.
 
     `confirmed` has, by ID, the SHA-256 fingerprints of the certificates for which one handshake is enough.
+    `key_types` has, by ID, the key types to request beside the default certificate: `RSA` or `ECDSA`.
     """
 
     endpoints: dict[str, MonitoredEndpoint]
     confirmed: dict[str, list[str]] = {}
+    key_types: dict[str, list[str]] = {}
 
 
 @attrs.frozen(kw_only=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -113,12 +113,21 @@ class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """The certificates of all addresses."""
         return [result.certificate for result in self.addresses if result.certificate is not None]
 
-    @property
-    def confirmed_fingerprints(self) -> list[str]:
-        """The certificates that need no series of handshakes: none after a problem, or if an address had two chains."""
-        addresses = [result.address for result in self.addresses if result.certificate is not None]
-        if self.problems or len(set(addresses)) < len(addresses):
+    def list_confirmed_fingerprints(self, key_type_by_certificate: Mapping[str, str]) -> list[str]:
+        """Return the certificates that need no series of handshakes: none after a problem, or if an address is shared.
+
+        An address with several chains is shared, unless the chains are managed certificates of different key types.
+        """
+        if self.problems:
             return []
+        key_types_by_address: dict[str, list[str]] = {}
+        for result in self.addresses:
+            if result.certificate is not None:
+                key_type = key_type_by_certificate.get(result.certificate.managed, "")
+                key_types_by_address.setdefault(result.address, []).append(key_type)
+        for key_types in key_types_by_address.values():
+            if len(key_types) > 1 and len(set(key_types) - {""}) < len(key_types):
+                return []
         return sorted({certificate.sha256 for certificate in self.certificates})
 
     @property

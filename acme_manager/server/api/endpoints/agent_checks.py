@@ -49,8 +49,10 @@ async def list_due_checks() -> Response:
     checker = current_services().endpoints.checker
     due = checker.list_due_for_agent(caller.username, host)
     endpoints = {endpoint.id: endpoint for endpoint in due if _may_check(caller, endpoint)}
-    confirmed = {endpoint.id: checker.get_state(endpoint).confirmed_fingerprints for endpoint in endpoints.values()}
-    return json_response(DueChecksResponse(endpoints=endpoints, confirmed=confirmed))
+    plans = {id: await checker.plan_probe(endpoint) for id, endpoint in endpoints.items()}
+    confirmed = {id: plan.confirmed for id, plan in plans.items()}
+    key_types = {id: plan.key_types for id, plan in plans.items()}
+    return json_response(DueChecksResponse(endpoints=endpoints, confirmed=confirmed, key_types=key_types))
 
 
 @routes.post("/<id>")

@@ -386,6 +386,10 @@ class DiscoveryInventory:
         """Return the owners for which `list_new_certificates` has a result."""
         return [owner for owner in self._new_by_owner if owner is not None]
 
+    async def find_managed_certificates(self, name: str) -> Sequence[Certificate]:
+        """Return the managed certificates of all owners that list a name."""
+        return await self._managed_by_name.get_all(hash(name))
+
     async def classify_changed_certificates(self) -> None:
         """Classify the certificates whose observations changed. Raises StillStarting until the state is loaded."""
         self.deps.state.require_loaded()

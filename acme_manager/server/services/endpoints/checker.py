@@ -6,16 +6,20 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, islice, zip_longest
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
 
 from acme_manager.common.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
+from acme_manager.domain.certificates.issued import get_certificate_key_algorithm
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.endpoints.address_policy import AddressPolicy
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointState, mark_if_overdue
 from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.budget import CheckBudget
 from acme_manager.server.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.endpoints.recorder import EndpointCheckRecorder
@@ -29,6 +33,13 @@ _CHECK_SPACING_SECONDS = 0.1
 _NAME_LOOKUP_TIMEOUT_SECONDS = 2.0
 
 
+class ProbePlan(NamedTuple):
+    """The arguments of `EndpointProber.probe` that follow from the server's records."""
+
+    confirmed: list[str]
+    key_types: list[str]
+
+
 class EndpointChecker:
     """Checks endpoints on the leader. Methods that wait raise NotLeader and NoQuorum."""
 
@@ -39,12 +50,14 @@ class EndpointChecker:
         recorder: EndpointCheckRecorder,
         budget: CheckBudget,
         rechecks: RecheckScheduler,
+        discovery: DiscoveryInventory,
     ) -> None:
         self._deps = deps
         self._registry = registry
         self._recorder = recorder
         self._budget = budget
         self._rechecks = rechecks
+        self._discovery = discovery
         self._prober = EndpointProber()
         self._started_at = self._get_unix_seconds()
         self.wakeup = WakeupEvent()
@@ -131,8 +144,19 @@ class EndpointChecker:
             await self._check(endpoint)
 
     async def _check(self, endpoint: MonitoredEndpoint) -> None:
-        confirmed = self.get_state(endpoint).confirmed_fingerprints
-        await self._recorder.record(endpoint, await self._prober.probe(endpoint, self.address_policy, confirmed))
+        plan = await self.plan_probe(endpoint)
+        report = await self._prober.probe(endpoint, self.address_policy, plan.confirmed, plan.key_types)
+        await self._recorder.record(endpoint, report)
+
+    async def plan_probe(self, endpoint: MonitoredEndpoint) -> ProbePlan:
+        """On any node, plan a probe for each key type of the owner's certificates for the endpoint's name."""
+        key_types: dict[str, str] = {}  # by certificate key
+        for name in (endpoint.requested_name, get_covering_wildcard(endpoint.requested_name)):
+            for certificate in await self._discovery.find_managed_certificates(name):
+                if certificate.owner == endpoint.owner:
+                    key_types[certificate.key] = get_certificate_key_algorithm(certificate)
+        confirmed = self.get_state(endpoint).list_confirmed_fingerprints(key_types)
+        return ProbePlan(confirmed=confirmed, key_types=sorted(set(key_types.values())))
 
     def get_state(self, endpoint: MonitoredEndpoint) -> EndpointState:
         """Return the result of an endpoint's last check; an empty state before the first check."""

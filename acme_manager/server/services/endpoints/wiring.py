@@ -43,7 +43,7 @@ def build_endpoint_services(
     budget = CheckBudget()
     trust = EndpointTrustLoader(deps, private_cas)
     recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates)
-    checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust))
+    checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust), discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     deps.context.registry.register(EndpointMetrics(registry))
     tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "endpoint list", store.remove_orphaned_results)

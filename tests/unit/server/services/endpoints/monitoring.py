@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.common.tls_probe.starttls import TlsUnavailable
+from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.endpoints.address_policy import IpAddress
@@ -43,14 +43,17 @@ class SimulatedNetwork:
     """Every name resolves to the keys of `servers`. A server is a chain, an error, or HANGS."""
 
     servers: dict[str, str | Exception] = attrs.field(factory=dict)
+    by_key_type: dict[str, str | Exception] = attrs.field(factory=dict)  # beside the default of each server
     connections: list[ProbeTarget] = attrs.field(factory=list)
 
     async def resolve(self, _host: str) -> set[IpAddress]:
         return set(map(ip_address, self.servers))
 
-    async def fetch(self, target: ProbeTarget, _name: str) -> LeafCertificate:
+    async def fetch(self, target: ProbeTarget, _name: str, key_type: str = "") -> LeafCertificate:
         self.connections.append(target)
         server = self.servers.get(target.host, TlsUnavailable("no answer: Connection refused"))
+        if key_type:
+            server = self.by_key_type.get(key_type, TlsHandshakeRefused("no shared cipher"))
         if isinstance(server, Exception):
             raise server
         if server == HANGS:

@@ -163,6 +163,33 @@ async def test_development_server_allows_only_loopback() -> None:
         assert monitor.api.services.endpoints.checker.address_policy is LOOPBACK_ONLY
 
 
+async def test_each_managed_key_type_is_checked() -> None:
+    async with open_monitor() as monitor:
+        network = monitor.network
+        monitor.api.harness.ca.now = monitor.api.services.clock.now
+        chains = {}
+        for key_type in ("ec256", "rsa2048"):
+            request = {"name": key_type, "issuer": "test", "domain": SHOP, "key_type": key_type}
+            issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
+            chains[key_type] = issued["cert"]
+        network.servers["127.0.0.1"] = chains["ec256"]
+        await monitor.add(allow_untrusted=True)
+        assert await monitor.run_checks() == HEALTHY
+        assert len(network.connections) == 22, "a series does not repeat the refused request"
+        for answer, expected in (
+            (issue_chain("other.example.test", end=NOW - timedelta(days=1)), HEALTHY),
+            (REFUSED, NOT_VERIFIED),
+            (EXPIRED, ("outage", ["endpoint_expiring"])),
+            (REFUSED, ("outage", ["endpoint_expiring"])),
+            (chains["rsa2048"], HEALTHY),
+            (chains["rsa2048"], HEALTHY),
+        ):
+            network.by_key_type["RSA"] = answer
+            network.connections.clear()
+            assert await monitor.run_checks(hours=1) == expected
+        assert len(network.connections) == 2, "a known pair needs no series"
+
+
 async def get_certificate_level(monitor: Monitor) -> str:
     return (await monitor.send("GET", "certificates"))[0]["health"]["level"]
 
