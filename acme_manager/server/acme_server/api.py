@@ -144,7 +144,7 @@ def _choose_eab_key_id(token: Token, manager: Viewer | None) -> EabKeyId:
         return EabKeyId(token.id, person, recipient.role, revision)
     if not recipient.sso_user:
         return EabKeyId(token.id)
-    if access.tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+    if access.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
         revision = access.offboarding.users.get_revision(recipient.sso_user)
         return EabKeyId(token.id, Person(recipient.sso_user), recipient.role, revision)
     if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
@@ -188,7 +188,7 @@ async def get_eab_credentials(token: Token, manager: Viewer | None) -> AcmeKeyRe
 def _reject_lasting_access_for_member(token: Token, member: Viewer) -> None:
     """Raise AccessDenied if a machine token would give the member an ACME account that the team may not create."""
     is_lasting = bool(token.machine) and token.expires == NEVER_EXPIRES
-    if is_lasting and not current_services().access.tokens.may_create_lasting(token.username, member.origin):
+    if is_lasting and not current_services().access.tokens.lifetimes.may_create_lasting(token.username, member.origin):
         raise AccessDenied(
             "this token never expires, so only an administrator can get its EAB credentials. Select 'New ACME client' "
             "on the Tokens page, or ask an administrator to allow lasting tokens for your team"
@@ -339,7 +339,7 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     )
     origin = request.administrator_origin
     async with acme.tokens.track_change():
-        acme.tokens.reject_removed_creator(origin)
+        acme.tokens.builder.reject_removed_creator(origin)
         await AcmeAccountActions(acme).approve_account(account_id, token, origin.with_parent(f"token {token.id}"))
 
 

@@ -114,7 +114,7 @@ class AcmeAccountActions:
 
     def _build_binding_fields(self, token: Token, origin: CredentialOrigin) -> dict[str, Any]:
         """Return the fields that bind an account to a token, as far as every node keeps them."""
-        if not self.server.tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+        if not self.server.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
             return {"token": token.id}
         return {"token": token.id, "origin": origin, "generation": token.provenance.account_generation}
 

@@ -156,7 +156,7 @@ async def silence_alert_with_audit(
         refs=services.silencer.store.resolve_refs(subjects),
         includes_consequences=True,
     )
-    await services.access.tokens.reject_credentials_in_fields({"reason": (silence.reason,)})
+    await services.access.tokens.scanner.reject_credentials_in_fields({"reason": (silence.reason,)})
     request.set_audit_subject(Ref(kind=ObjectKind.SILENCE, name=silence.id))
     request.audit_fields = {"alert_title": silence.title}
     request.set_audit_detail(f"until {format_utc_time(silence.expires_at)} ({silence.reason}): {silence.title}")

@@ -240,7 +240,7 @@ async def _check_secrets_and_build_results(
     yielder = PeriodicYielder()
     for declaration, result in zip(declarations, results, strict=True):
         with result.collect_errors():
-            await current_services().access.tokens.reject_credentials_in_fields(
+            await current_services().access.tokens.scanner.reject_credentials_in_fields(
                 attrs.asdict(declaration, recurse=False)
             )
         await yielder.yield_if_due()

@@ -43,7 +43,7 @@ def parse_person(user: str, api_key: str) -> Person:
     name = user.strip() or api_key.strip()
     if len(name) > _MAX_NAME_CHARACTERS or not name.isprintable():
         raise InvalidRequest(f"'{field}' must have at most {_MAX_NAME_CHARACTERS} printable characters", field)
-    current_services().access.tokens.reject_embedded_credentials(name, field)
+    current_services().access.tokens.scanner.reject_embedded_credentials(name, field)
     invited_user = current_services().access.users.directory.find_actor(Person(name, has_api_key=True).actor_name)
     if invited_user is not None and current_services().settings.config.ui.oidc is None:  # no SSO user can be meant
         return invited_user.person

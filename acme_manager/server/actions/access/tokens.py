@@ -21,13 +21,14 @@ from acme_manager.server.http_server.requests.request import (
     current_request,
     current_services,
 )
+from acme_manager.server.services.access.tokens.builder import MAX_INLINE_PATTERNS
 from acme_manager.server.services.access.tokens.installs import apply_installs
-from acme_manager.server.services.access.tokens.service import MAX_INLINE_PATTERNS, get_token_audit_fields
 from acme_manager.server.services.access.tokens.validation import (
     check_token_params,
     normalize_token_params,
     reject_view_scope_change,
 )
+from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import is_report_from_host_token
 from acme_manager.server.services.impact.model import Impact, build_missing_impact
 from acme_manager.server.services.impact.updates import analyze_new_rights

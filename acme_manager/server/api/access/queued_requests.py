@@ -100,7 +100,7 @@ def parse_queue_purpose() -> str | None:
     if not query.queue:
         return None
     purpose = parse_request_purpose(query.purpose)
-    current_services().access.tokens.reject_embedded_credentials(purpose, "purpose")
+    current_services().access.tokens.scanner.reject_embedded_credentials(purpose, "purpose")
     return purpose
 
 

@@ -58,7 +58,7 @@ from acme_manager.server.http_server.requests.query import SearchParameter, list
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.access.tokens.service import compute_secret_version, compute_token_version
+from acme_manager.server.services.access.tokens.versions import compute_secret_version, compute_token_version
 from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.impact.updates import analyze_new_rights
 
@@ -132,7 +132,7 @@ def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> Route
         if "end_acme_accounts" in dict(list_sent_parameters()):
             require_api_key()
             if _should_end_acme_accounts():
-                current_services().access.tokens.require_support_for_ending_accounts()
+                current_services().access.tokens.support.require_support_for_ending_accounts()
         return await handler(**arguments)
 
     return handle_if_supported
@@ -143,10 +143,10 @@ def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHan
 
     @functools.wraps(handler)
     async def handle_if_supported() -> Response:
-        if not current_services().access.tokens.cluster_supports_format(formats.MACHINE_TOKENS):
+        if not current_services().access.tokens.support.cluster_supports_format(formats.MACHINE_TOKENS):
             require_api_key()
             params = await read_json_body(TokenParams)
-            await current_services().access.tokens.wait_for_field_support(
+            await current_services().access.tokens.support.wait_for_field_support(
                 purpose=bool(params.purpose),
                 renewal=bool(params.renewable_for),
                 name=bool(params.token_name),
@@ -175,7 +175,7 @@ async def create_token() -> Response:
     tokens = current_services().access.tokens
     origin = current_request().administrator_origin
     if params.machine and "duration" not in sent_fields:
-        params = tokens.apply_machine_lifetime(params, origin)
+        params = tokens.lifetimes.apply_machine_lifetime(params, origin)
     token, bearer = await tokens.create_token(params, origin=origin)
     audit_token_change(token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer), 201), token)

@@ -78,7 +78,7 @@ from acme_manager.server.http_server.responses.json import (
     stream_json_list,
 )
 from acme_manager.server.services.access.invitations import Invitation
-from acme_manager.server.services.access.tokens.service import get_token_audit_fields
+from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER

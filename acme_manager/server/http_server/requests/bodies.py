@@ -73,7 +73,7 @@ async def read_json_body(params_class: type[P], *, strict: bool = False) -> P:
     request.ignored_fields = ", ".join(ignored_keys[:_MAX_REPORTED_UNKNOWN_KEYS])
     # Fields without repr hold secrets, and errors about a wrong ID mask the ID.
     public_fields = [field.name for field in attrs.fields(params_class) if field.repr and field.name != "id"]
-    await current_services().access.tokens.reject_credentials_in_fields(
+    await current_services().access.tokens.scanner.reject_credentials_in_fields(
         {name: getattr(params, name) for name in public_fields}
     )
     require_unchanged_token()  # other tasks have run if the body is large

@@ -44,7 +44,7 @@ async def collect_refused_parameters(services: Services, request: ApiRequest, st
         name: value for name, value in sent.items() if name in _TARGET_FIELDS and isinstance(value, str) and value
     }
     with suppress(AcmeManagerError):
-        await services.access.tokens.reject_credentials_in_fields(parameters)
+        await services.access.tokens.scanner.reject_credentials_in_fields(parameters)
         request.refused_parameters = parameters
 
 

@@ -213,7 +213,7 @@ def redact_request_credentials(text: str, request: ApiRequest, tokens: Tokens) -
     if request.credentials is None:
         candidates = {
             *_iter_header_credentials(request),
-            *filter(tokens.is_credential, _iter_url_and_name_values(request)),
+            *filter(tokens.scanner.is_credential, _iter_url_and_name_values(request)),
         }
         request.credentials = tuple(
             sorted(

@@ -169,7 +169,7 @@ class DeclarationChecker:
 
         Raises StillStarting, and Conflict if a node can't store names.
         """
-        await self._tokens.wait_for_field_support(name=bool(declarations))
+        await self._tokens.support.wait_for_field_support(name=bool(declarations))
         tokens_by_name = defaultdict[tuple[str, str], list[Token]](list)
         for token in self._tokens.list_tokens():
             tokens_by_name[token.username, token.token_name].append(token)
@@ -202,7 +202,7 @@ class DeclarationChecker:
             if not (result.changed_fields or result.replaces or result.moved_from):
                 return
         self.check_owner(params.username)
-        validity = await self._tokens.validate_params(params, old)
+        validity = await self._tokens.builder.validate_params(params, old)
         if old is None or result.replaces:
             expires = format_token_expiry(None if validity.lifetime is None else now + validity.lifetime)
             token = Token(id=result.id, token_hash="", username=params.username, expires=expires)

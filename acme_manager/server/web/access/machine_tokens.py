@@ -104,7 +104,7 @@ async def submit_create_acme_client(viewer: Viewer, form: Form) -> Response:
 def _parse_machine_form(viewer: Viewer, form: Form, kind: MachineKind) -> TokenParams:
     """Return the requested token: an ordinary token if its secret must not rotate, or older nodes know no kinds."""
     params = parse_token_form(viewer, form)
-    is_supported = current_services().access.tokens.cluster_supports_format(formats.MACHINE_TOKENS)
+    is_supported = current_services().access.tokens.support.cluster_supports_format(formats.MACHINE_TOKENS)
     return attrs.evolve(
         params,
         machine=kind if is_supported and not form.is_checked("copied") else "",
@@ -122,10 +122,10 @@ def _get_default_duration(viewer: Viewer, params: TokenParams) -> str:
     """Return the lifetime of a token whose form has no duration; empty if the token does not expire."""
     tokens = current_services().access.tokens
     if params.machine:
-        return tokens.apply_machine_lifetime(params, viewer.origin).duration
-    if viewer.admin and tokens.may_create_lasting(params.username, viewer.origin):
+        return tokens.lifetimes.apply_machine_lifetime(params, viewer.origin).duration
+    if viewer.admin and tokens.lifetimes.may_create_lasting(params.username, viewer.origin):
         return ""
-    return tokens.apply_default_lifetime(params, LIMITED_MACHINE_DAYS).duration
+    return tokens.lifetimes.apply_default_lifetime(params, LIMITED_MACHINE_DAYS).duration
 
 
 async def _create_token(viewer: Viewer, params: TokenParams) -> tuple[Token, str]:

@@ -44,11 +44,11 @@ def get_token_form_choices(viewer: Viewer) -> dict[str, Any]:
     tokens = current_services().access.tokens
     issuers = current_services().settings.issuers
     return {
-        "supports_names": tokens.cluster_supports_format(formats.TOKEN_NAMES),
-        "supports_descriptions": tokens.cluster_supports_format(formats.PURPOSES),
-        "supports_renewal": tokens.cluster_supports_format(formats.RENEWED_TOKENS),
-        "supports_installs": tokens.cluster_supports_format(formats.TOKEN_INSTALLS),
-        "supports_machines": tokens.cluster_supports_format(formats.MACHINE_TOKENS),
+        "supports_names": tokens.support.cluster_supports_format(formats.TOKEN_NAMES),
+        "supports_descriptions": tokens.support.cluster_supports_format(formats.PURPOSES),
+        "supports_renewal": tokens.support.cluster_supports_format(formats.RENEWED_TOKENS),
+        "supports_installs": tokens.support.cluster_supports_format(formats.TOKEN_INSTALLS),
+        "supports_machines": tokens.support.cluster_supports_format(formats.MACHINE_TOKENS),
         "issuers": sorted({*issuers, IMPORTED_ISSUER}),
         "restricted_issuers": sorted(name for name, issuer in issuers.items() if issuer.restricted),
         "owners": get_owner_choices(viewer),

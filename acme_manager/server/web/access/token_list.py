@@ -39,13 +39,13 @@ from acme_manager.server.actions.access.tokens import (
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
+from acme_manager.server.services.access.tokens.lifetime import YEAR_DAYS
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.page import render_page, render_page_or_json, wants_json
 from acme_manager.server.web.rendering.paging import paginate
 
 routes = Blueprint("ui_token_list", __name__, url_prefix="/ui")
 
-YEAR_DAYS = 365
 _RENEWAL_EXTENSION_THRESHOLD = timedelta(days=180)  # the pages offer to extend a shorter renewal period
 _WITHOUT_HOST_TYPE = "without-host"
 
@@ -179,7 +179,7 @@ def get_token_status(token: Token, now: datetime) -> TokenStatus:
 
 def get_max_renewal_days(token: Token) -> int:
     """Return the renewal period that one click allows: a year, or the limit of the token's team."""
-    return current_services().access.tokens.cap_token_days(token.username, YEAR_DAYS)
+    return current_services().access.tokens.lifetimes.cap_token_days(token.username, YEAR_DAYS)
 
 
 def _get_sort_key(token: Token, *, sees_people: bool) -> SortKey:
@@ -240,7 +240,7 @@ def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
         return timedelta(0) < remaining <= threshold
     until = parse_timestamp(token.renewal.until) if token.renewal else None
     return (
-        current_services().access.tokens.cluster_supports_format(formats.RENEWED_TOKENS)
+        current_services().access.tokens.support.cluster_supports_format(formats.RENEWED_TOKENS)
         and token.expires != NEVER_EXPIRES
         and now < parse_token_expiry(token.expires)
         and (until is None or until - now < _RENEWAL_EXTENSION_THRESHOLD)

@@ -41,12 +41,13 @@ from acme_manager.server.actions.access.tokens import (
     extend_token_with_audit,
 )
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.access.tokens.service import compute_secret_version, compute_token_version
+from acme_manager.server.services.access.tokens.lifetime import YEAR_DAYS
 from acme_manager.server.services.access.tokens.update_fields import (
     ALL_TOKEN_FIELDS,
     get_sent_installs,
     token_to_params,
 )
+from acme_manager.server.services.access.tokens.versions import compute_secret_version, compute_token_version
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.web.access.token_coverage import restrict_to_chosen_certificates
 from acme_manager.server.web.access.token_forms import (
@@ -57,7 +58,7 @@ from acme_manager.server.web.access.token_forms import (
     preview_coverage,
     render_new_secret_page,
 )
-from acme_manager.server.web.access.token_list import YEAR_DAYS, get_max_renewal_days
+from acme_manager.server.web.access.token_list import get_max_renewal_days
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.server.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.server.web.rendering.page import redirect_to, render_page
@@ -86,11 +87,11 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     if certificate is None:
         params = TokenParams(username=parse_token_form(viewer, form).username, scope=(Scope.READ,))
         return await _render_token_form(
-            viewer, current_services().access.tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
+            viewer, current_services().access.tokens.lifetimes.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
         )
     purpose = f"scripts with {format_certificate_title(certificate)}"[:100]
     params = TokenParams(username=certificate.owner, scope=(Scope.READ,), purpose=purpose)
-    params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS)
+    params = current_services().access.tokens.lifetimes.apply_default_lifetime(params, YEAR_DAYS)
     return await _render_token_form(viewer, params, certificate=certificate, chosen=[certificate.key.partition("/")[2]])
 
 

@@ -56,7 +56,7 @@ from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import stream_json_list
-from acme_manager.server.services.access.tokens.service import compute_secret_version
+from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.web.access.viewer import get_current_viewer, reauthenticate_viewer

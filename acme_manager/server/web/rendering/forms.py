@@ -264,7 +264,7 @@ def form_handler(
                     run_handler = partial(authorized_handler, viewer, form)
                     return await serve_on_leader_or_locally(run_handler, timeout_seconds=LEADER_TIMEOUT_SECONDS)
                 form.reject_private_keys()
-                await current_services().access.tokens.reject_credentials_in_fields(form.fields)
+                await current_services().access.tokens.scanner.reject_credentials_in_fields(form.fields)
                 response = await serve_on_leader(partial(_run_with_current_rights, authorized_handler, form))
                 flash_key = response.headers.get("Location", "").rpartition(f"{FLASH_PARAMETER}=")[2]
                 current_request().continues_after_response |= flash_key in IN_PROGRESS_FLASH_KEYS

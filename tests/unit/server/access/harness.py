@@ -45,7 +45,7 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams, Tok
 from acme_manager.server.acme_server.clients import CA_METADATA_PREFIX
 from acme_manager.server.acme_server.eab_key_id import EabKeyId
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
-from acme_manager.server.services.access.tokens.service import compute_secret_version
+from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.server.services.imports.uploads import UploadedFile

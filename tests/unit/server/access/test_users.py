@@ -20,6 +20,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.server.acme_server import api as acme_api
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.server.services.access.invitations import InvitationStore
+from acme_manager.server.services.access.tokens.builder import TokenBuilder
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.users.management import UserManagement
 from tests.fakes.storage import MemoryStorage
@@ -243,7 +244,7 @@ async def test_enrollment_does_not_outlast_a_removal(autojump_clock, is_enrolled
             response = await enroll(json=await create_install_command(api, "a.example.com", "admin"))
             enroll = partial(enroll, headers=bearer_headers((await response.get_json())["token"]))
         request = partial(enroll, json=await create_install_command(api, "b.example.com", key))
-        step = (InvitationStore, "redeem_invitation") if is_enrolled else (Tokens, "validate_params")
+        step = (InvitationStore, "redeem_invitation") if is_enrolled else (TokenBuilder, "validate_params")
         async with paused_at(*step, request, after=True):
             await remove_eve(api)
         assert (await call(api, "GET", "/access-review?api_key=eve"))["tokens"] == []

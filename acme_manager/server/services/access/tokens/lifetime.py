@@ -22,7 +22,8 @@ from acme_manager.domain.access.token import (
 
 LIMITED_MACHINE_DAYS = 730
 """The longest lifetime of a machine token whose creator must give an end date, and of host tokens before format 32."""
-DEFAULT_EXTENSION_DAYS = 365
+YEAR_DAYS = 365
+"""The default period of an extension or a renewal, and the default lifetime of a token for one certificate."""
 LEGACY_HOST_SECRET_DAYS = 90
 """The lifetime of each secret of a host token before format 32."""
 

@@ -165,7 +165,7 @@ class HostEnrollment:
             )
             origin = get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}")
             token, bearer = await self.tokens.create_token(
-                self.tokens.apply_machine_lifetime(params, origin),
+                self.tokens.lifetimes.apply_machine_lifetime(params, origin),
                 (certificate.ref,),
                 origin=origin,
                 host=host,
@@ -208,7 +208,7 @@ class HostEnrollment:
         if token.certificates:
             return token.has_read_only_bindings
         is_requesting = not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
-        is_supported = self.tokens.cluster_supports_format(formats.TOKEN_INSTALLS)
+        is_supported = self.tokens.support.cluster_supports_format(formats.TOKEN_INSTALLS)
         return is_requesting and is_supported and token.read_access.is_restricted
 
     async def record_enrollment_error(self, invitation: Invitation, host: str, error: str) -> str:
@@ -315,7 +315,7 @@ class HostTokenBinder:
         Call this before a deletion, because a revocation destroys the record. An error does not stop the deletion.
         """
         certificate = self.deps.state.certificates.get(id.key)
-        if certificate is None or not self.tokens.cluster_supports_format(formats.TOKEN_INSTALLS):
+        if certificate is None or not self.tokens.support.cluster_supports_format(formats.TOKEN_INSTALLS):
             return
         try:
             await self._change_bound_tokens(certificate.ref.uid, partial(_record_issuer_and_names, certificate))

@@ -39,7 +39,7 @@ class HostTokenMigration:
 
     async def remove_default_end_dates(self) -> None:
         """Convert every token that qualifies. Raises StillStarting, StorageUnavailable, StorageDenied."""
-        if not self.tokens.cluster_supports_format(formats.MACHINE_TOKENS):
+        if not self.tokens.support.cluster_supports_format(formats.MACHINE_TOKENS):
             return
         async for token in CooperativeIterator(self.tokens.list_tokens()):
             if self._qualifies(token):
@@ -53,7 +53,7 @@ class HostTokenMigration:
         return (
             _has_default_end_date(token)
             and not has_token_expired(token, self.deps.clock.now())
-            and self.tokens.may_create_lasting(token.username, token.origin)
+            and self.tokens.lifetimes.may_create_lasting(token.username, token.origin)
         )
 
     def _convert(self, token: Token) -> Token:

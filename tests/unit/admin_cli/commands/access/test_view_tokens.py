@@ -80,6 +80,8 @@ async def test_apply_creates_a_view_token_and_cannot_widen_it():
 
 async def test_view_scope_waits_until_all_nodes_are_upgraded(monkeypatch):
     async with open_harness() as harness:
-        monkeypatch.setattr(harness.tokens, "cluster_supports_format", lambda needed: needed < formats.VIEW_SCOPE)
+        monkeypatch.setattr(
+            harness.tokens.support, "cluster_supports_format", lambda needed: needed < formats.VIEW_SCOPE
+        )
         with pytest.raises(Conflict, match="upgrade all nodes"):
             await harness.tokens.create_token(token_params(scope=("view",)))

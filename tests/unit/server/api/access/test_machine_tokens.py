@@ -114,7 +114,7 @@ async def test_member_gets_a_lasting_token_only_for_a_machine_of_an_allowed_team
         params = token_params(username="alice", machine="agent", duration="")
         lasting, _ = await tokens.create_token(params)
         await api.services.access.teams.save_team("alice", team)
-        token, _ = await tokens.create_token(tokens.apply_machine_lifetime(params, MEMBER), origin=MEMBER)
+        token, _ = await tokens.create_token(tokens.lifetimes.apply_machine_lifetime(params, MEMBER), origin=MEMBER)
         assert token.duration == duration
         with pytest.raises(InvalidRequest):
             await tokens.replace_token(token_params(id=lasting.id), sent_fields={"machine"}, origin=MEMBER)

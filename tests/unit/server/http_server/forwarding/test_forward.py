@@ -283,7 +283,9 @@ async def test_api_key_on_a_route_where_an_older_leader_needs_a_token_requires_u
 async def test_token_purpose_is_not_forwarded_to_older_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("acme_manager.server.services.access.tokens.service._FORMAT_UPGRADE_TIMEOUT_SECONDS", QUICK)
+    monkeypatch.setattr(
+        "acme_manager.server.services.access.tokens.field_support._FORMAT_UPGRADE_TIMEOUT_SECONDS", QUICK
+    )
     recorder, token = Recorder(), {"username": "bob", "scope": ["read"]}
     async with (
         serving(recorder.app) as leader,

@@ -139,4 +139,4 @@ async def test_search_for_credentials_in_a_long_field_yields(monkeypatch: pytest
         monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", -1)
         words = " ".join(f"{number:020}" for number in range(100))
         with trio.testing.assert_checkpoints(), pytest.raises(InvalidRequest, match=r"'text'.*contains an API key"):
-            await harness.tokens.reject_credentials_in_fields({"days": 3, "text": f"{words} {bearer}"})
+            await harness.tokens.scanner.reject_credentials_in_fields({"days": 3, "text": f"{words} {bearer}"})

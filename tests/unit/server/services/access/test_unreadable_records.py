@@ -58,7 +58,7 @@ async def test_unreadable_team_does_not_lift_the_token_lifetime():
     async with open_harness() as harness:
         await store_damaged_record(harness, "teams/alice")
         with pytest.raises(Conflict, match="can't be read"):
-            harness.services.access.tokens.check_lifetime(ALICE)
+            harness.services.access.tokens.lifetimes.check_lifetime(ALICE)
 
 
 async def damage_compromised_keys(harness):

@@ -95,7 +95,7 @@ async def test_invalid_names_are_refused():
 
 async def test_names_require_all_nodes_to_be_upgraded(monkeypatch, autojump_clock):
     async with open_harness() as harness:
-        monkeypatch.setattr(type(harness.tokens._cluster), "get_data_format", lambda _: formats.TOKEN_NAMES - 1)
+        monkeypatch.setattr(type(harness.base.ring), "get_data_format", lambda _: formats.TOKEN_NAMES - 1)
         with pytest.raises(Conflict, match="given a name while some nodes run an older release"):
             await harness.tokens.create_token(token_params(token_name="ci"))
         token, _ = await harness.tokens.create_token(token_params())

@@ -35,7 +35,7 @@ async def test_renewed_token_survives_a_cluster_restart_and_a_lost_response() ->
         after, second = await harness.tokens.renew_token(first)
         assert (after.id, after.username, after.scope) == (token.id, token.username, token.scope)
         assert second != first
-        assert harness.tokens.is_credential(second)
+        assert harness.tokens.scanner.is_credential(second)
     async with open_harness(harness.storage, clock=clock) as again:
         assert again.tokens.authenticate(first) == again.tokens.authenticate(second)
         assert await again.tokens.renew_token(first) == (again.tokens.get_token(token.id), second)
