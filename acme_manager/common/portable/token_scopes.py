@@ -8,3 +8,8 @@ SCOPE_DESCRIPTIONS = {
     "delete": "Revoke and delete certificates",
     "report": "Submit discovery results. Included in all scopes except view",
 }
+
+
+def list_default_agent_scopes(*, has_domains: bool) -> list[str]:
+    """Return the scopes of an agent's token. An agent with domains requests certificates; others only install them."""
+    return ["create", "read", "update", "delete"] if has_domains else ["read"]

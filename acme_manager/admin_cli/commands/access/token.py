@@ -30,11 +30,10 @@ from acme_manager.admin_cli.output import Columns, print_fields, print_json, pri
 from acme_manager.admin_cli.overwriting import build_token_rule
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
-from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS
+from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS, list_default_agent_scopes
 
 _NEVER = "never"
 _DEFAULT_DURATION = "90d"
-_REQUESTING_AGENT_SCOPES = ["create", "read", "update", "delete"]
 _RIGHTS_FIELDS = ("scope", "domains", "issuers")
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SCOPE_HELP = " ".join(f"{scope}: {description}." for scope, description in SCOPE_DESCRIPTIONS.items())
@@ -289,7 +288,7 @@ def _choose_default_scopes(settings: JsonObject) -> list[str]:
     """Return the scopes that an agent needs. Raises UsageError for any other token."""
     if not settings["machine"]:
         raise click.UsageError("Missing option '--scope'. For the token of an agent, use --agent instead.")
-    return _REQUESTING_AGENT_SCOPES if settings["domains"] else ["read"]
+    return list_default_agent_scopes(has_domains=bool(settings["domains"]))
 
 
 def _print_usage_note(body: JsonObject) -> None:

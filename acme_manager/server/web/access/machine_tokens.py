@@ -6,7 +6,8 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, MachineKind, Scope, Token
+from acme_manager.common.portable.token_scopes import list_default_agent_scopes
+from acme_manager.domain.access.token import MachineKind, Scope, Token
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
@@ -115,7 +116,7 @@ def _parse_machine_form(viewer: Viewer, form: Form, kind: MachineKind) -> TokenP
 def _choose_scopes(kind: MachineKind, params: TokenParams) -> tuple[Scope, ...]:
     if kind is MachineKind.ACME_CLIENT:
         return (Scope.CREATE,)
-    return FULL_ACCESS_SCOPES if params.domains else (Scope.READ,)
+    return tuple(map(Scope, list_default_agent_scopes(has_domains=bool(params.domains))))
 
 
 def _get_default_duration(viewer: Viewer, params: TokenParams) -> str:
