@@ -113,6 +113,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 32 | host reports and token uses record a superseded secret; older nodes would count that request as a use |
 | 32 | the notification history has `reminders_since` and `reminder_for`; older leaders would drop both |
 | 32 | host reports have `faults` and `manual_steps`, and notifications `has_all_sites`; older nodes read sentences |
+| 33 | copies of revoked certificates have `revoked_at`; older nodes would drop the field when they merge a restore |
+| 33 | the review of a restore has `is_after_rollback`; older leaders would drop the field |
 """
 
 from __future__ import annotations
@@ -196,7 +198,9 @@ CURRENT_SENDERS = 32
 REFUSED_HOSTS = 32
 OUTAGE_REMINDERS = 32
 REPORTED_FACTS = 32
-NEWEST = 32
+REVOCATION_TIMES = 33
+ROLLBACK_REVIEWS = 33
+NEWEST = 33
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

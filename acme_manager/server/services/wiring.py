@@ -86,6 +86,7 @@ from acme_manager.server.services.orders.wiring import build_issuance_service
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.wiring import build_preflight_checker
 from acme_manager.server.services.private_ca.administration import PrivateCaService
+from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.server.services.private_ca.revalidation import CertificateRevalidator
 from acme_manager.server.services.renewal.wiring import RenewalServices, build_renewal_services
@@ -276,7 +277,8 @@ def make_services(
     lifecycle = build_certificate_services(
         deps, issuing, limits, access, audit, reports=host_reports, token_binder=host_token_binder
     )
-    renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets)
+    read_revocation_time = PrivateCaRecords(deps.collections).read_revocation_time
+    renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets, read_revocation_time)
 
     async def list_other_users(certificate: Certificate, host: HostReport) -> Sequence[str]:
         return await impact.list_other_users(certificate, host)  # `impact` needs `host_access`

@@ -232,9 +232,13 @@ async def test_revocation_that_a_restore_has_kept_reaches_the_crl_and_holds_the_
         await node.set_up_engine()
         leaf, _ = await node.issue("worker")
         assert not (await node.ca.read_published()).lists_certificate(leaf)
-        await node.ca.records.add_revoked(leaf)
+        revoked_at = SystemClock().now().replace(microsecond=0) - timedelta(hours=1)
+        await set_storage_format(node, formats.REVOCATION_TIMES)
+        await node.ca.revoker.store_copy(leaf, revoked_at.timestamp())
         await node.api.services.private_cas.reconcile()
         assert (await node.ca.read_published()).lists_certificate(leaf)
+        await node.api.services.renewal.crls.run_once()
+        assert get_renewal_state(node).ari.start == revoked_at
         held = node.api.harness.state.certificates.get(WORKER.key)
         with pytest.raises(NameOnHold):
             node.api.services.access.restore_reviews.reject_held_names(None, held, held)

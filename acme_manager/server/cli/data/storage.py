@@ -38,6 +38,7 @@ from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.files import open_for_atomic_replace
 from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiObjectKind, to_pem
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.cli.data.storage_flags import DryRunFlags
 from acme_manager.server.cli.data.storage_status import StatusFlags, format_status_as_json, format_status_as_text
@@ -245,6 +246,7 @@ async def _restore_into_running_cluster(
     await snapshots.save_snapshot(node, safety_snapshot)
     facts = await _read_facts(vault)
     identity, identity_version = await _read_identity(vault)
+    data_format = identity.format if identity else formats.FIRST
     started_at = SystemClock().now()
     await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {safety_snapshot}")
@@ -274,7 +276,9 @@ async def _restore_into_running_cluster(
     )
     await _write_to_restored_storage(
         vault,
-        lambda restored: record_restore_under_running_nodes(restored, vault.certificate_prefix, started_at),
+        lambda restored: record_restore_under_running_nodes(
+            restored, vault.certificate_prefix, started_at, data_format
+        ),
         problem="the review of this restore is not stored yet",
         advice="Keep the nodes running until 'acme-manager cluster review-restore' shows the review",
     )

@@ -68,6 +68,7 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     - `entries`: the other entries that the restore has changed, or may have changed.
     - `may_lack_leaked_keys`: nothing shows which keys were compromised or certificates edited after the backup.
     - `compared_cluster`: the ID of the backup's cluster, if `entries` are the differences from that cluster's data.
+    - `is_after_rollback`: the latest restore took place under running nodes. Unset before format 33.
     """
 
     restored_at: datetime
@@ -77,11 +78,16 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     entries: tuple[RestoredEntries, ...] = ()
     may_lack_leaked_keys: bool = False
     compared_cluster: str = ""
+    is_after_rollback: bool | msgspec.UnsetType = msgspec.UNSET
+
+    def with_rollback(self, data_format: int) -> RestoreReview:
+        """Return the review after a rollback under running nodes, which may have brought back a backup's review."""
+        return replace(self, is_after_rollback=True) if data_format >= formats.ROLLBACK_REVIEWS else self
 
     @property
     def is_from_running_nodes(self) -> bool:
-        """Whether storage was rolled back under running nodes. Otherwise, `record_restore` has opened the review."""
-        return not self.compared_cluster and not self.may_lack_leaked_keys
+        """Whether the latest restore was a rollback under running nodes, which `record_restore` has not examined."""
+        return self.is_after_rollback is True or not (self.compared_cluster or self.may_lack_leaked_keys)
 
 
 RESTORE_REVIEWS = Declaration[RestoreReview](
@@ -199,6 +205,7 @@ async def record_restore(
         ),
         compared_cluster=overwritten.compared_cluster,
         may_lack_leaked_keys=review.may_lack_leaked_keys or overwritten.inventory is None,
+        is_after_rollback=msgspec.UNSET,
     )
     await reviews.edit(REVIEW_KEY, lambda _earlier: review)
     segments = AuditSegmentStore(storage, prefix)
@@ -241,7 +248,9 @@ async def announce_restore(
         await storage.put(keys.IDENTITY.build_path(prefix), identity_to_json(announced), expected=version)
 
 
-async def record_restore_under_running_nodes(storage: Storage, prefix: str, started_at: datetime) -> None:
+async def record_restore_under_running_nodes(
+    storage: Storage, prefix: str, started_at: datetime, data_format: int
+) -> None:
     """Open a review, in case the nodes stop before they notice a restored snapshot. Raises the errors of storage.
 
     Call `announce_restore` first. A leader with a current copy replaces this review with the exact differences.
@@ -258,7 +267,7 @@ async def record_restore_under_running_nodes(storage: Storage, prefix: str, star
             return earlier
         review = earlier or RestoreReview(restored_at=started_at)
         return replace(
-            review,
+            review.with_rollback(data_format),
             restored_at=started_at,
             token_ids=None,
             entries=merge_entries([*review.entries, *entries]),

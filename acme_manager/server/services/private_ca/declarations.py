@@ -46,6 +46,13 @@ class PemRecord(msgspec.Struct, frozen=True):
     pem: str
 
 
+class RevokedCertificate(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The copy of a revoked certificate. `revoked_at` is in Unix seconds; 0 if the copy is from before format 33."""
+
+    pem: str
+    revoked_at: int = 0
+
+
 class Fingerprints(msgspec.Struct, frozen=True):
     """SHA-256 fingerprints of roots."""
 
@@ -56,6 +63,11 @@ class ChangeToken(msgspec.Struct, frozen=True):
     """A random value that changes with the CRLs and the roots."""
 
     version: str
+
+
+def merge_revoked_certificates(*copies: RevokedCertificate) -> RevokedCertificate:
+    """Return the copy with the earliest known time. The certificates are equal, unless a copy is truncated."""
+    return min(copies, key=lambda copy: (-len(copy.pem), not copy.revoked_at, copy.revoked_at))
 
 
 def merge_roots(stored: PemRecord | None, other: PemRecord) -> PemRecord:
@@ -79,15 +91,15 @@ BUILTIN_CA = Declaration[PemRecord](
     retention=Retention("Forever"),
     references=STANDALONE,
 )
-REVOKED_CERTIFICATES = Declaration[PemRecord](
+REVOKED_CERTIFICATES = Declaration[RevokedCertificate](
     kind=keys.PRIVATE_CA_REVOKED,
     title="Revoked certificates of private CAs",
-    entry_type=PemRecord,
+    entry_type=RevokedCertificate,
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the certificate has expired and left the CRL"),
     references=HISTORY,
-    merge=lambda *copies: max(copies, key=lambda copy: len(copy.pem)),  # equal, unless a copy is truncated
+    merge=merge_revoked_certificates,
 )
 CRL_ADDITIONS = Declaration[CrlAddition](
     kind=keys.CA_CRL_ADDITION,

@@ -238,7 +238,7 @@ class CaPublicationReader:
         """
         stored = await read_engine_certificate(self._engine, root.certificate.serial_number)
         if stored is not None and stored.certificate == root.certificate:
-            return stored.revoked
+            return bool(stored.revoked_at)
         return bool((await self._engine.read_if_allowed(f"issuer/{root.issuer_id}")).get("revoked"))
 
     async def _read_engine_crls(self, signers: Mapping[str, str]) -> dict[str, SignedCrl]:
@@ -299,7 +299,7 @@ class EngineCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate that an engine has stored."""
 
     certificate: x509.Certificate
-    revoked: bool
+    revoked_at: int  # in Unix seconds; 0 if the certificate is not revoked
 
 
 async def read_engine_certificate(engine: PkiEngineApi, serial: int) -> EngineCertificate | None:
@@ -309,4 +309,4 @@ async def read_engine_certificate(engine: PkiEngineApi, serial: int) -> EngineCe
         certificate = x509.load_pem_x509_certificate(stored["certificate"].encode())
     except (IssuanceFailed, KeyError, ValueError):
         return None
-    return EngineCertificate(certificate=certificate, revoked=bool(stored.get("revocation_time")))
+    return EngineCertificate(certificate=certificate, revoked_at=int(stored.get("revocation_time") or 0))

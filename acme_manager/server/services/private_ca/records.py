@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from secrets import token_hex
 from typing import Generic, TypeVar
@@ -32,6 +32,7 @@ from acme_manager.server.services.private_ca.declarations import (
     CrlAddition,
     ExpiredSerials,
     PemRecord,
+    RevokedCertificate,
 )
 
 MAX_CONCURRENCY = 8
@@ -101,9 +102,14 @@ class PrivateCaRecords:
         except ValueError:
             return None
 
-    async def add_revoked(self, certificate: x509.Certificate) -> None:
+    async def read_revocation_time(self, serial: int) -> datetime | None:
+        """Return when a certificate was first revoked, or None if no copy has the time."""
+        record = await self._revoked.stored.read_or_skip(f"{serial:x}")
+        return datetime.fromtimestamp(record.revoked_at, UTC) if record and record.revoked_at else None
+
+    async def add_revoked(self, certificate: x509.Certificate, revoked_at: int = 0) -> None:
         """Keep a copy of a revoked certificate, with which a new engine can revoke it again."""
-        copy = PemRecord(certificate_to_pem(certificate))
+        copy = RevokedCertificate(certificate_to_pem(certificate), revoked_at)
         try:
             with suppress(Conflict):  # the record exists
                 await self._revoked.edit(f"{certificate.serial_number:x}", lambda existing: existing or copy)

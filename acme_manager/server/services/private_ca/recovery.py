@@ -166,7 +166,7 @@ class RevocationRecovery:
         if stored is None:
             self._without_certificate.add(serial)
             return False
-        await self._records.add_revoked(stored.certificate)
+        await self._revoker.store_copy(stored.certificate, stored.revoked_at)
         return True
 
     async def _record_expired_serials(self) -> None:
@@ -237,12 +237,16 @@ class RevocationRecovery:
         self, signer: PrivateCaAuthority, lost: Mapping[int, datetime], stored: Sequence[x509.Certificate]
     ) -> None:
         """Revoke in the engine where it has the certificate, so that its OCSP responder agrees. Add the others."""
+
+        async def store_copy(certificate: x509.Certificate) -> None:
+            await self._revoker.store_copy(certificate, lost[certificate.serial_number].timestamp())
+
         remaining = dict(lost)
         certificates = [certificate for certificate in stored if certificate.serial_number in lost]
         if certificates:
             published = await self._revoker.revoke_batch(certificates)
             revoked = [certificate for certificate in certificates if published.lists_certificate(certificate)]
-            await map_concurrently(self._records.add_revoked, revoked, max_concurrency=MAX_CONCURRENCY)
+            await map_concurrently(store_copy, revoked, max_concurrency=MAX_CONCURRENCY)
             for certificate in revoked:
                 del remaining[certificate.serial_number]
         if remaining:

@@ -71,6 +71,7 @@ class PrivateCaRevoker:
         if certificate.not_valid_after_utc <= self._clock.certainly_passed_time():
             return False
         request = _RevokeRequest(certificate)
+        requested_at = self._clock.now()
         if (await self._publication.read()).lists_certificate(certificate):
             await self._records.announce_change()  # an earlier attempt may have ended before it told the other nodes
         else:
@@ -82,8 +83,13 @@ class PrivateCaRevoker:
                 return False
             if not published.lists_certificate(certificate):
                 raise self._build_not_in_crl_error(request, published)
-        await self._records.add_revoked(certificate)
+        await self.store_copy(certificate, requested_at.timestamp())
         return request.was_valid
+
+    async def store_copy(self, certificate: x509.Certificate, revoked_at: float) -> None:
+        """Keep a revoked certificate for restores, with the time (Unix seconds) once every node preserves the time."""
+        keeps_time = self._storage_format() >= formats.REVOCATION_TIMES
+        await self._records.add_revoked(certificate, int(revoked_at) if keeps_time else 0)
 
     async def revoke_batch(self, certificates: Sequence[x509.Certificate]) -> PublishedCaState:
         """Revoke many certificates with one rebuild, and return the published CRLs. The engine may refuse some."""
@@ -144,7 +150,7 @@ class PrivateCaRevoker:
 
     async def _send_revoke_request(self, request: _RevokeRequest) -> None:
         stored = await read_engine_certificate(self._engine, request.certificate.serial_number)
-        if stored is None or not stored.revoked:
+        if stored is None or not stored.revoked_at:
             try:  # by PEM, which also works for a role with `no_store`, and in a new engine after a restore
                 async with self._sending:
                     response = await self._engine.send_request(

@@ -68,6 +68,8 @@ _UNKNOWN = "unknown"
 _RESULTS = (_GOOD, _REVOKED, _UNKNOWN)
 
 CrlFetcher = Callable[[str, IssuerConfig, Mapping[str, str]], Awaitable[bytes]]
+RevocationTimeReader = Callable[[int], Awaitable[datetime | None]]
+"""Returns when a private CA first revoked a serial number, if that is known."""
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -98,6 +100,7 @@ class CrlRevocationChecker:
     deps: NodeDeps
     revoked: RevokedSerials
     result_counter: Counter
+    read_revocation_time: RevocationTimeReader
     fetch: CrlFetcher = fetch_crl
     _index: CrlSourceIndex = attrs.field(
         default=attrs.Factory(lambda self: CrlSourceIndex(self.deps), takes_self=True), init=False
@@ -319,11 +322,14 @@ class CrlRevocationChecker:
         certificate = self.deps.state.certificates.get(key)
         if certificate is None:
             return
+        revoked_at = revocation.at
+        if self.deps.issuers.is_private_ca(lookup.source.issuer):  # after a restore, the engine has revoked it anew
+            revoked_at = min(revoked_at, await self.read_revocation_time(lookup.serial) or revoked_at)
         stored = await self._index.read_record(certificate)
         version = find_version(stored, lookup.fingerprint) if stored else None
         if version is None or not self._needs_check(lookup):
             return
-        log = _log.bind(key=key, issuer=lookup.source.issuer, serial=version.certificate.serial, revoked=revocation.at)
+        log = _log.bind(key=key, issuer=lookup.source.issuer, serial=version.certificate.serial, revoked=revoked_at)
         if revocation.key_compromised and not self.revoked.has_leaked_key(version):
             log.error(
                 "certificate revoked by its CA because its private key is compromised; the key will not be used "
@@ -341,7 +347,7 @@ class CrlRevocationChecker:
             self.revoked.record_revocation(version)  # hosts may still serve the certificate after its renewal
         current = self.deps.state.certificates.get(key)
         if current is not None and current.fingerprint == lookup.fingerprint:
-            self._schedule_replacement(current, revocation.at)
+            self._schedule_replacement(current, revoked_at)
         if revocation.key_compromised:
             self._with_leaked_key.add(key)
             self._wakeup.notify()

@@ -11,7 +11,7 @@ from acme_manager.server.services.certificate_store.versions import RevokedSeria
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.renewal.ari import AriPoller, record_moved_window
-from acme_manager.server.services.renewal.crls import CrlRevocationChecker
+from acme_manager.server.services.renewal.crls import CrlRevocationChecker, RevocationTimeReader
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.renewal.renewals import RenewalMetrics, RenewalScheduler
 from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
@@ -28,7 +28,11 @@ class RenewalServices:
 
 
 def build_renewal_services(
-    deps: NodeDeps, certificates: CertificateService, store: CertificateStore, budgets: CaRateLimitBudgets
+    deps: NodeDeps,
+    certificates: CertificateService,
+    store: CertificateStore,
+    budgets: CaRateLimitBudgets,
+    read_revocation_time: RevocationTimeReader,
 ) -> RenewalServices:
     """Create the renewal services, and schedule their tasks on the leader."""
     context = deps.context
@@ -41,7 +45,9 @@ def build_renewal_services(
     metrics = RenewalMetrics(context.registry)
     revoked = RevokedSerials(deps)
     results = CrlRevocationChecker.create_result_counter(context.registry)
-    crl_worker = CrlRevocationChecker(deps=deps, revoked=revoked, result_counter=results)
+    crl_worker = CrlRevocationChecker(
+        deps=deps, revoked=revoked, result_counter=results, read_revocation_time=read_revocation_time
+    )
     renewals = RenewalScheduler(
         state=state,
         plans=plans,

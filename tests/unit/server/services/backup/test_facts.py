@@ -6,6 +6,7 @@ from datetime import timedelta
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -14,9 +15,15 @@ from acme_manager.common.errors import NameOnHold
 from acme_manager.common.storage import keys
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.cluster import formats
 from acme_manager.server.cli.data import storage as storage_commands
 from acme_manager.server.services.backup.inventory import describe_token
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
+from acme_manager.server.services.backup.restore_record import (
+    RESTORE_REVIEWS,
+    REVIEW_KEY,
+    RestoreReview,
+    record_restore_under_running_nodes,
+)
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.collections.stored import StoredCollection
@@ -109,6 +116,25 @@ async def test_restore_holds_no_certificate_that_was_revoked_before_the_backup()
         handler = buyer.api.services.private_cas._recovered_revocations
         await handler.hold_restored_certificates(serials, are_all_after_backup=False)  # a new engine lacks both
         assert handler.restore_reviews.list_held_certificates() == ["alice/after"]
+
+
+@pytest.mark.parametrize("noticed_by", ["leader", "command"])
+async def test_snapshot_with_the_open_review_of_a_backup_holds_later_revocations(noticed_by):
+    storage = create_storage("production", "")
+    async with open_buyer(storage=storage) as buyer:
+        issued = await buyer.send("POST", "certificate", 201, issuer="test", domain="example.com", name="shop")
+    await restore(await create_backup_bytes(storage), storage, replacing=True)
+    if noticed_by == "command":
+        later = SystemClock().now() + timedelta(hours=1)
+        await record_restore_under_running_nodes(storage, "certificates", later, formats.NEWEST)
+    async with open_buyer(storage=storage) as buyer:
+        handler = buyer.api.services.private_cas._recovered_revocations
+        if noticed_by == "leader":
+            review = handler.restore_reviews.require_open_review()
+            assert b"rollback" not in msgspec.json.encode(review.with_rollback(formats.ROLLBACK_REVIEWS - 1))
+            await handler.restore_reviews.record_rollback([], [])
+        await handler.hold_restored_certificates([int(issued["serial"], 16)], are_all_after_backup=False)
+        assert handler.restore_reviews.list_held_certificates() == ["alice/shop"]
 
 
 async def test_replacing_restore_holds_a_revoked_certificate_before_any_node_starts():

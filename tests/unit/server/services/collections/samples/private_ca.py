@@ -13,7 +13,7 @@ SAMPLES = [
     Sample(ca.RETIRED_ROOTS, make_pem, [""]),
     Sample(ca.LOST_ROOTS, lambda _, count: ca.Fingerprints(tuple(map(str, range(count)))), [""]),
     Sample(ca.CHANGE_TOKEN, lambda _, number: ca.ChangeToken(str(number)), [""]),
-    Sample(ca.REVOKED_CERTIFICATES, make_pem),
+    Sample(ca.REVOKED_CERTIFICATES, lambda key, count: ca.RevokedCertificate(make_pem(key, count).pem, count)),
     Sample(ca.CRL_ADDITIONS, lambda key, number: ca.CrlAddition(crl_scope=key, pem="A" * number, ca_expiry=NOW)),
     Sample(ca.EXPIRED_SERIALS, lambda _, number: ca.ExpiredSerials(serials=f"{number:x}", noticed_at=NOW)),
 ]
