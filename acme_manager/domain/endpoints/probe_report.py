@@ -28,7 +28,8 @@ class DueChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
 class AddressProbeReport:
     """The `chain` (PEM, leaf first) that one IP address has served, or the `error` of the connection.
 
-    `skipped` means that the checking host may not connect to the address, or has no route to IPv6 addresses.
+    `skipped` means that the checking host may not connect to the address, or has no route to IPv6 addresses. Beside
+    a chain of the same address, `skipped` means that the request for another key type has failed.
     """
 
     address: str = attrs.field(default="", converter=sanitize_audit_text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -144,10 +145,11 @@ class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     def skipped_parts(self) -> list[str]:
         """What the last check has left out, and why, as clauses."""
         parts = []
+        answered = {result.address for result in self.addresses if result.certificate is not None}
         for result in self.addresses:
-            if result.skipped:
+            if result.skipped and result.address not in answered:
                 parts.append(f"an address was skipped, because {result.error}")
-            elif result.certificate is not None and result.error:
+            elif result.skipped or (result.certificate is not None and result.error):
                 parts.append(result.error)
         if self.omitted_addresses:
             total = len(self.addresses) + self.omitted_addresses
@@ -176,6 +178,7 @@ def record_check(
     resolution_error: str = "",
 ) -> EndpointState:
     """Return the state after a check. A failed connection neither raises nor resolves an alert until it repeats."""
+    addresses = _require_known_key_types(previous, addresses)
     error = resolution_error or _describe_failure(addresses)
     problems = list(certificate_problems)
     failures = previous.failures + 1 if error else 0
@@ -193,6 +196,14 @@ def record_check(
         failures=failures,
         problems=_select_worst_problems(problems, previous, now),
     )
+
+
+def _require_known_key_types(previous: EndpointState, addresses: Sequence[AddressResult]) -> list[AddressResult]:
+    """Count a skipped key type as a failed connection if the address is known to serve a second certificate."""
+    answered = {result.address for result in addresses if result.certificate is not None}
+    earlier_counts = Counter(result.address for result in previous.addresses if not result.skipped)
+    required = {address for address in answered if earlier_counts[address] > 1}
+    return [replace(result, skipped=False) if result.address in required else result for result in addresses]
 
 
 def mark_if_overdue(state: EndpointState, agent: str, now: int) -> EndpointState:
