@@ -18,6 +18,7 @@ from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
+from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain.hosts.legacy_reports import translate_probe_message
 
 _log = structlog.get_logger(__name__)
@@ -78,10 +79,15 @@ class EvidenceStore:
 
 def _add_missing_faults(evidence: CertificateEvidence) -> CertificateEvidence:
     """Return the evidence with the facts of a failure that an earlier release has stored as a sentence."""
-    failure = evidence.host_failure
-    if failure is None or failure.faults:
-        return evidence
-    return replace(evidence, host_failure=replace(failure, faults=translate_probe_message(failure.message, ok=False)))
+    return replace(
+        evidence,
+        host_failure=_translate_failure(evidence.host_failure) if evidence.host_failure else None,
+        check_failures={address: _translate_failure(failure) for address, failure in evidence.check_failures.items()},
+    )
+
+
+def _translate_failure(failure: TlsProbeResult) -> TlsProbeResult:
+    return replace(failure, faults=failure.faults or translate_probe_message(failure.message, ok=False))
 
 
 def _build_path(folder: Path) -> Path:

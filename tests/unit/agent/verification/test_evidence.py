@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from datetime import timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -348,3 +349,18 @@ async def test_report_and_tlsa_record_have_the_port_of_a_verified_site(machine: 
     del machine.answers[TURN]
     await machine.verify()
     assert machine.host.server.reports[-1]["certificates"][0]["check"] == "127.0.0.1:8443"
+
+
+@pytest.mark.parametrize("with_check", [False, True])
+async def test_failure_from_an_earlier_release_keeps_its_sites_until_a_good_answer(machine: Machine, with_check):
+    await machine.start_services()
+    if with_check:
+        machine.host.configure({**WWW, "check": "127.0.0.1:443"}, look=False)
+    (file,) = machine.host.certificates.glob(f"{EVIDENCE_FILE_PREFIX}*")
+    file.write_bytes((Path(__file__).parents[3] / "data" / "evidence_format_31.json").read_bytes())
+    machine.answers = {WEB: [ProbeInconclusive("too many connections")]}
+    assert await machine.verify() == "failure"
+    (fault,) = machine.host.server.reports[-1]["certificates"][0]["served"]["faults"]
+    assert (fault["code"], list(fault["sites"])) == ("wrong_certificate", ["www.example.com"])
+    machine.answers[WEB] = [machine.installed]
+    assert await machine.verify() == "deployed"
