@@ -60,7 +60,11 @@ async def test_ids_digests_and_levels_are_those_of_the_earlier_release(data_form
         START_BY_FORMAT[data_format](site)
         assert [alert["title"] for alert in await site.call("GET", "alerts") if alert["id"] not in earlier_ids] == []
         problems = await site.api.services.alerts.collector.list_all_problems()
-    levels = {subject.digest: subject.level for subject in problems.iter_silence_subjects(problems.problems)}
+    levels = {
+        digest: subject.level
+        for subject in problems.iter_silence_subjects(problems.problems)
+        for digest in subject.former_digests or [subject.digest]
+    }
     assert levels == {digest: level for silence in silences for digest, level in silence.levels.items()}
 
 
