@@ -117,7 +117,8 @@ def _read_haproxy(files: ConfigFiles, process: Path) -> Sequence[Site]:
     if "--" in arguments:
         paths += arguments[arguments.index("--") + 1 :]
     folder = _find_start_folder(process, environ) / _get_option(arguments, "-C", "")
-    return read_haproxy_sites(files, [Path(path) for path in paths], folder=folder, environ=environ)
+    sites = read_haproxy_sites(files, [Path(path) for path in paths], folder=folder, environ=environ)
+    return [site for site in sites if not site.is_quic_only]  # the probes use TCP
 
 
 _READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], Sequence[Site]]] = {

@@ -138,9 +138,10 @@ def _read_bind(files: ConfigFiles, bind: Directive, folder: Path, certificate_fo
     filters = frozenset(name.lower() for entry in entries for name in entry[1:] if not name.startswith("!"))
     return Site(
         names=filters - {"*"},
-        addresses=list(_parse_bind_addresses(bind)),
+        addresses=list(parse_bind_addresses(bind)),
         certificate_files=[file for entry in entries for file in expand_crt_path(files, certificate_folder / entry[0])],
         block=bind,
+        is_quic_only=all(address.startswith("quic") for address in bind.words[1].split(",")),
     )
 
 
@@ -207,7 +208,8 @@ def _substitute_variables(
         yield replace(line, words=words)
 
 
-def _parse_bind_addresses(bind: Directive) -> Iterator[SiteAddress]:
+def parse_bind_addresses(bind: Directive) -> Iterator[SiteAddress]:
+    """Yield the TCP addresses of a `bind`."""
     for address in bind.words[1].split(","):
         match = _TCP_ADDRESS.fullmatch(address)
         if match:

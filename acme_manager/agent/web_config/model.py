@@ -13,6 +13,8 @@ ANY_ADDRESS = "*"
 ANY_IPV4_ADDRESS = "0.0.0.0"  # noqa: S104 only compared, not bound
 ANY_IPV6_ADDRESS = "::"
 ANY_PORT = 0
+HTTP_PORT = 80
+HTTPS_PORT = 443
 
 
 class WebConfigUnreadable(AcmeManagerError):
@@ -51,6 +53,7 @@ class Site(msgspec.Struct, frozen=True, kw_only=True):
     certificate_files: Sequence[Path]
     block: Directive
     is_default: bool = False  # declared as the site for unknown names
+    is_quic_only: bool = False
 
 
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:
