@@ -1,14 +1,12 @@
-"""The agent's functions that `setup` needs on a new host: redeeming an enrollment token, and probing a service."""
+"""The agent's functions that `setup` needs on a new host: redeeming an enrollment token, and inspecting services."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import httpx
-import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
@@ -18,22 +16,24 @@ from acme_manager.agent.server.client import HostEnrollment, ServerClient, open_
 from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.verification.evidence import NO_EVIDENCE
+from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.listeners import find_tcp_listeners
-from acme_manager.agent.verification.probe import verify_served_certificate
-from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache
-from acme_manager.common.errors import NotAuthenticated
-from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.common.tls_probe.target import parse_probe_target
+from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
 
 __all__ = [
     "WEB_SERVER_PROGRAMS",
     "EnrolledEntry",
     "HostEnrollment",
     "choose_enrolled_entry",
-    "find_serving_error",
+    "list_listening_addresses",
     "list_running_config_files",
+    "record_left_out_names",
+    "refresh_enrollment",
     "submit_enrollment_token",
 ]
 
@@ -71,21 +71,38 @@ async def _list_readable_certificates(server_client: ServerClient) -> Sequence[C
         return ()  # the enrollment explains which token the host needs
 
 
-async def find_serving_error(check: str, certificate: str, name: str, neighbor_files: Iterable[Path]) -> str:
-    """Return why the service at `check` (`host:port`) does not present a certificate (PEM); empty if it does.
+async def refresh_enrollment(
+    url: str, tls: AgentFlags, token: str, folder: Path, enrollment: HostEnrollment
+) -> HostEnrollment:
+    """Return an earlier enrollment with the certificate's current names and key type. Raises AcmeManagerError."""
+    tokens = RenewedTokenStore().list_tokens(folder, token)
+    access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
+    async with open_server_client(access, CommonSection()) as server_client:
+        readable = await _list_readable_certificates(server_client)
+    name = get_entry_file_stem(enrollment.entry)
+    for certificate in readable:
+        if certificate.key == f"{enrollment.owner}/{name}":
+            return replace(
+                enrollment,
+                names=list(map(str, certificate.identifiers)),
+                key_type=encryption_to_key_type(certificate.encryption),
+                readable_certificates=readable,
+            )
+    raise Conflict(f"this host can no longer read the certificate '{name}': run a new install command")
 
-    `neighbor_files` are the service's certificates, which may serve some of the certificate's names instead.
-    """
-    neighbors = []
-    for file in neighbor_files:
-        with suppress(OSError, ValueError):  # an unreadable certificate excuses no name
-            neighbors.append(LeafCertificate.from_pem_chain(await trio.Path(file).read_text(errors="replace")))
-    target = parse_probe_target(check)
-    sites = await LocalServiceProber().find_sites()
-    result = await verify_served_certificate(
-        target, certificate, name=name, site_names=sites.get_sites_at(target).names, neighbors=neighbors
-    )
-    return result.message if result.is_failure else ""
+
+def record_left_out_names(common: CommonSection, identity: str, names: Collection[str]) -> None:
+    """Have verification report these names of a certificate until they are served. Raises OSError."""
+    store = EvidenceStore()
+    known = store.load(common).get(identity, NO_EVIDENCE)
+    if known.left_out_names != frozenset(names):
+        store.save(common, {identity: replace(known, left_out_names=frozenset(names))})
+
+
+def list_listening_addresses(programs: Collection[str]) -> Collection[tuple[str, int]]:
+    """Return the addresses and ports to which these programs have bound their sockets."""
+    listeners = (listener for listener in find_tcp_listeners() if listener.program in programs and not listener.network)
+    return {(listener.bound_address, listener.port) for listener in listeners}
 
 
 def list_running_config_files(programs: Collection[str]) -> Sequence[Sequence[Path]]:

@@ -152,8 +152,8 @@ AGENT = CliCommand(
             summary="Enroll this host, install a certificate and configure the web server.",
             details="The install command on a certificate's page in the web UI runs setup for you. setup reads the "
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
-            examples=("-server=https://acme.example.com:8989", "-undo"),
-            flags_class="acme_manager.agent.cli.setup_host:SetupFlags",
+            examples=("-server=https://acme.example.com:8989", "-retry", "-undo"),
+            flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
             manual_page="deployment/agent.md",
         ),
         HELP_COMMAND,

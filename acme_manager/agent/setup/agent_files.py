@@ -19,6 +19,7 @@ import yaml
 
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import KeyPath, load_yaml_text
@@ -52,6 +53,8 @@ _AGENT_UNIT_FILES = [f"{prefix}/systemd/system/acme-manager-client.service" for 
 _SERVED_SUFFIXES = (".fullchain.pem", ".combined.pem", ".crt")
 _PIN_FLAG = "client.tls-pinned-key"
 _PULL_FLAG = "client.pull-only"
+AGENT_SERVICE = "acme-manager-client"
+"""The name of the agent's systemd service, and of its package."""
 CERT_FLAG = "client.tls-cert-file"
 KEY_FLAG = "client.tls-key-file"
 
@@ -65,6 +68,7 @@ class AgentInstallation:
     token = ChildPathDescriptor("etc/acme-manager/token")
     defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
     undo_records = ChildPathDescriptor("etc/acme-manager/set-ups")  # for `-undo`; root only, as they contain tokens
+    unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `-retry`
 
     @property
     def has_systemd_service(self) -> bool:
@@ -289,7 +293,6 @@ def _add_missing_entry_settings(
 _METADATA_FILE = "set-up.json"
 _BEFORE_DIR = "before"
 _AFTER_DIR = "after"
-_APACHE_MODULES_DIR = Path("/etc/apache2/mods-enabled")
 
 
 class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
@@ -358,7 +361,7 @@ def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iter
     number = max((int(child.name) for child in undo_dir.iterdir() if child.name.isdecimal()), default=0) + 1
     folder = undo_dir / str(number)
     paths = (*metadata.own, *metadata.edited)
-    previous_modules = _list_enabled_apache_modules()
+    previous_modules = list_enabled_apache_modules()
     before = _copy_existing_files(paths, folder / _BEFORE_DIR)
     try:
         (folder / _METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
@@ -368,7 +371,7 @@ def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iter
             shutil.rmtree(folder)
         else:
             metadata = msgspec.structs.replace(
-                metadata, modules=sorted(_list_enabled_apache_modules() - previous_modules)
+                metadata, modules=sorted(list_enabled_apache_modules() - previous_modules)
             )
             (folder / _METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
 
@@ -472,7 +475,3 @@ def _copy_existing_files(paths: Sequence[str], folder: Path) -> Mapping[Path, by
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)  # with its mode
     return contents
-
-
-def _list_enabled_apache_modules() -> set[str]:
-    return {load_file.stem for load_file in _APACHE_MODULES_DIR.glob("*.load")}

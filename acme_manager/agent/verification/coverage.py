@@ -23,7 +23,7 @@ from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, Site
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import SINGLE_CERTIFICATE_PROTOCOLS
-from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _ANY_ADDRESS_LABELS = {ANY_IPV4_ADDRESS: "0.0.0.0 (IPv4)", ANY_IPV6_ADDRESS: "[::] (IPv6)"}
@@ -182,6 +182,28 @@ def find_unrequested_names(
         skipped = [name for name in installed.hostnames[identity] if name not in probes.responses]
         if skipped:
             yield CoverageGap(identity, GapKind.UNVERIFIED, describe_skipped_names(listener, skipped))
+
+
+def select_unserved_names(
+    names: Collection[str], leaf: LeafCertificate, observations: Iterable[ServedCertificateObservation]
+) -> frozenset[str]:
+    """Return the names that a certificate still covers, and whose sites serve no installed certificate."""
+    if not names:
+        return frozenset()
+    served = {observation.name for observation in observations if observation.is_current and observation.has_own_site}
+    served |= set(map(get_covering_wildcard, served))
+    return frozenset(name for name in names if name not in served and is_name_covered(leaf.names, name))
+
+
+def find_left_out_gaps(identity: str, names: Collection[str]) -> Iterator[CoverageGap]:
+    """Yield the gap for the names that the install command has left out, if there are any."""
+    if names:
+        message = (
+            f"no site serves the certificate for {format_truncated_name_list(sorted(names))} since the install command "
+            "ran: configure the web server to use the files in certificate_dir. If this host needs no such site, run "
+            "a new install command with -web-server=none"
+        )
+        yield CoverageGap(identity, GapKind.UNVERIFIED, message)
 
 
 def _describe_unreadable_config(listener: TcpListener, config: WebServerConfig) -> str:

@@ -39,6 +39,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
+    has_own_site: bool = True  # False if the name only falls through to the site of other names
     shadowing: str = ""  # why another site answers for the name, and the fix
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
 
@@ -145,6 +146,7 @@ class PortAnswers:
             leaf=replace(leaf, chain_fault=verdict.chain_fault),
             status=status,
             verdict=verdict,
+            has_own_site=self.sites.has_site_for(name),
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             other_file=""
             if status is ServedNameStatus.FOREIGN or self.installed.is_installed(leaf)

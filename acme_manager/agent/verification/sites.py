@@ -53,6 +53,12 @@ class PortSites:
         """True if a web server listens here, and its configuration has no TLS site for this address."""
         return self.config is not None and not (self.config.error or self.has_tls)
 
+    def has_site_for(self, name: str) -> bool:
+        """Return False if a name can only reach a site that lists other names."""
+        is_open_to_any_name = any(not site.names or site.block.name == "bind" for site in self.sites)
+        has_pattern = any(not set(site_name).isdisjoint("~*?") for site_name in self.names)
+        return name in self.names or not self.sites or is_open_to_any_name or has_pattern
+
     def require_name(self, name: str, address: str) -> None:
         """Record that the clients of a name connect to this address, although the name has no site here."""
         self.names.add(name)

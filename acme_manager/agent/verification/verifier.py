@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from itertools import chain
 from shlex import quote
 
 import msgspec
@@ -31,7 +32,7 @@ from acme_manager.agent.verification.advice import (
     combine_observations_into_result,
     get_reload_instruction,
 )
-from acme_manager.agent.verification.coverage import CoverageGap, GapKind
+from acme_manager.agent.verification.coverage import CoverageGap, GapKind, find_left_out_gaps, select_unserved_names
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
@@ -466,7 +467,9 @@ class DeploymentVerifier:
             observed = observations.get(identity, ())
             known = evidence[identity]
             known = known.with_survey(self.prober.survey_ports(known.ports, observed), now.timestamp())
-            gaps = self.prober.gaps.get(identity, ())
+            left_out = select_unserved_names(known.left_out_names, leaf, chain.from_iterable(observations.values()))
+            known = replace(known, left_out_names=left_out)
+            gaps = [*self.prober.gaps.get(identity, ()), *find_left_out_gaps(identity, left_out)]
             observed_result = await combine_observations_into_result(
                 observed, leaf, now, gaps, reload_failed=identity in failed_reloads
             )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -148,6 +150,22 @@ def list_server_names(block: Directive) -> Sequence[str]:
     """Return the name and the aliases of a virtual host, in lower case."""
     names = list_arguments(block.children, "servername")[-1:] + list_arguments(block.children, "serveralias")
     return [_normalize_server_name(name) for name in names]
+
+
+def uses_proxy_protocol(block: Directive, directives: Sequence[Directive]) -> bool:
+    """Return True if a virtual host expects a PROXY header, by its own or by the global directives."""
+    return _is_on(list_arguments([*directives, *block.children], "remoteipproxyprotocol"))
+
+
+def find_inherited_name(directives: Sequence[Directive]) -> str:
+    """Return the name of the virtual hosts without a ServerName, for an Apache outside containers."""
+    names = list_arguments(directives, "servername")
+    return _normalize_server_name(names[-1] if names else _get_machine_name())
+
+
+@cache
+def _get_machine_name() -> str:
+    return socket.getfqdn()
 
 
 def _normalize_server_name(name: str) -> str:

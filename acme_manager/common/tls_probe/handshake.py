@@ -12,8 +12,8 @@ import ssl
 import subprocess
 import sys
 from _ssl import ENCODING_DER
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -38,6 +38,8 @@ from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.common.util.files import MemoryFiles
 
 _OP_LEGACY_SERVER_CONNECT = 0x4  # the ssl module has this constant since Python 3.12
+_HANDSHAKE_RECORD = 22
+_CERTIFICATE_REQUEST = 13  # the type of a handshake message
 _SIGNATURE_ALGORITHMS = {
     RSA: ":".join(f"{scheme}+SHA{size}" for size in (256, 384, 512) for scheme in ("RSA-PSS", "RSA")),
     ECDSA: "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512",
@@ -52,6 +54,8 @@ system_default = contexts
 SignatureAlgorithms = {}
 """
 
+TlsStream = trio.SSLStream[trio.SocketStream]
+
 
 async def fetch_leaf_by_handshake(
     connection: trio.SocketStream, server_name: str | None, protocol: str, key_type: str = ""
@@ -61,8 +65,12 @@ async def fetch_leaf_by_handshake(
     Raises Trio's errors if the server presents no certificate.
     """
     tls = trio.SSLStream(
-        connection, _build_permissive_tls_context(key_type), server_hostname=server_name, https_compatible=True
+        connection, _get_permissive_tls_context(key_type), server_hostname=server_name, https_compatible=True
     )
+    return await _complete_handshake(tls, partial(close_session_gracefully, protocol=protocol))
+
+
+async def _complete_handshake(tls: TlsStream, use_session: Callable[[TlsStream], Awaitable[None]]) -> LeafCertificate:
     # The public API for this needs Python 3.13 and a successful handshake.
     get_chain = tls._ssl_object._sslobj.get_unverified_chain  # type: ignore[attr-defined]  # noqa: SLF001
     try:
@@ -71,7 +79,7 @@ async def fetch_leaf_by_handshake(
         if not get_chain():
             raise
     else:
-        await close_session_gracefully(tls, protocol)
+        await use_session(tls)
     return _parse_sent_chain([certificate.public_bytes(ENCODING_DER) for certificate in get_chain()])
 
 
@@ -108,7 +116,6 @@ async def fetch_leaf_for_key_type_in_subprocess(
     return leaf
 
 
-@cache
 def _build_permissive_tls_context(key_type: str) -> ssl.SSLContext:
     """Return a context that accepts any protocol version and cipher: the server only has to send its certificate."""
     context = create_unverified_tls_context()
@@ -120,6 +127,8 @@ def _build_permissive_tls_context(key_type: str) -> ssl.SSLContext:
     context.set_ciphers(f"{ciphers}:@SECLEVEL=0")
     return context
 
+
+_get_permissive_tls_context = cache(_build_permissive_tls_context)
 
 T = TypeVar("T")
 
@@ -136,7 +145,7 @@ _CLONE_NEWNET = 0x40000000  # for setns(2)
 _NO_TLS_REASONS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
 
 
-_PROXY_HEADER = b"PROXY TCP4 127.0.0.1 127.0.0.1 1024 443\r\n"  # Apache fails on the shorter `PROXY UNKNOWN`
+PROXY_HEADER = b"PROXY TCP4 127.0.0.1 127.0.0.1 1024 443\r\n"  # Apache fails on the shorter `PROXY UNKNOWN`
 _NO_TLS = "no TLS"
 _NO_ANSWER = "no answer"
 
@@ -146,12 +155,44 @@ async def fetch_served_certificate(check: ProbeTarget, name: str, key_type: str 
 
     Raises ProbeInconclusive, or TlsUnavailable with the reason if the client gets no certificate.
     """
-    try:
+    with _translate_probe_errors(check):
         if key_type:
             return await _fetch_certificate_for_key_type(check, name, key_type)
         return await _connect_and_handshake(
             check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol)
         )
+
+
+async def inspect_handshake(
+    check: ProbeTarget, name: str, version: ssl.TLSVersion, use_session: Callable[[TlsStream], Awaitable[None]]
+) -> tuple[LeafCertificate, bool]:
+    """Return the certificate for one TLS version, and whether the server requests a client certificate.
+
+    `use_session` runs after a successful handshake, and within the handshake's timeout. Raises TlsUnavailable.
+    """
+    messages = set()
+
+    def record_message(_tls: object, _direction: str, _version: int, record: int, message: int, _data: bytes) -> None:
+        messages.add((record, message))
+
+    context = _build_permissive_tls_context("")
+    context.minimum_version = version
+    context.maximum_version = version
+    context._msg_callback = record_message  # type: ignore[attr-defined]  # noqa: SLF001 there is no public API
+
+    async def handshake(connection: trio.SocketStream, server_name: str | None) -> LeafCertificate:
+        tls = trio.SSLStream(connection, context, server_hostname=server_name, https_compatible=True)
+        return await _complete_handshake(tls, use_session)
+
+    with _translate_probe_errors(check):
+        leaf = await _connect_and_handshake(check, name, handshake)
+    return leaf, (_HANDSHAKE_RECORD, _CERTIFICATE_REQUEST) in messages
+
+
+@contextmanager
+def _translate_probe_errors(check: ProbeTarget) -> Iterator[None]:
+    try:
+        yield
     except trio.TooSlowError:
         raise TlsUnavailable(f"{_NO_ANSWER} within {_get_timeout(check):.0f} s") from None
     except trio.BrokenResourceError as error:
@@ -202,7 +243,7 @@ async def _connect_and_handshake(
     async with connection:
         server_name = _to_sni_hostname(name)
         if check.proxy_protocol:
-            await connection.send_all(_PROXY_HEADER)
+            await connection.send_all(PROXY_HEADER)
         if check.protocol:
             with trio.move_on_after(_GREETING_TIMEOUT_SECONDS) as greeting:
                 await start_tls(connection, check.protocol, server_name or name)

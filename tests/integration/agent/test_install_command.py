@@ -45,6 +45,26 @@ async def check_wildcard_installation(node: Node, host, admin: Administrator, ex
     assert {served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")} == {wildcard}
 
 
+async def check_left_out_name(node: Node, host, admin: Administrator) -> None:
+    name = "a.panel.example.test"
+    original = host.site.read_text()
+    host.site.write_text(
+        f"# Do not edit\n{original}server {{ listen {ADDRESS}:80; server_name {name}; return 200; }}\n"
+    )
+    issued = await issue(node, name)
+    done = await host.enter(await admin.line(f"alice/pebble/{name}"), "-yes")
+    assert done.returncode == 3, done.stdout
+
+    async def is_reported() -> bool:
+        async with node.anonymous(**AS_ADMINISTRATOR) as api:
+            return f"no site serves the certificate for {name}" in (await api.get("/api/v1/hosts")).text
+
+    await eventually(is_reported)
+    host.site.write_text(host.site.read_text().removeprefix("# Do not edit\n"))
+    done = await host.enter(f"acme-manager-client setup -retry -yes -root={host.folder}")
+    assert (done.returncode, served_certificate(name)) == (0, issued), done.stdout
+
+
 async def check_entry_changes(host) -> None:
     """Remove the last entry, which installs mail.example.test, and then try a request entry."""
     config = host.folder / "etc/acme-manager/client-config.yml"
@@ -78,8 +98,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             assert not list((host.folder / "etc/acme-manager").iterdir())
 
         done = await host.enter(line, "-yes")
-        assert done.returncode == 0, done.stdout
-        assert "For renewals, run" in done.stdout
+        assert (done.returncode, "For renewals, run" in done.stdout) == (0, True), done.stdout
         assert served_certificate("www.example.test") == issued
         await eventually(lambda: admin.sees(key, "installed · serving on :443"))
 
@@ -96,7 +115,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             other = await issue(site.node, "shop.example.test")
             done = await host.enter(await admin.line("alice/pebble/shop.example.test"), "-yes")
             assert done.returncode == 0, done.stdout
-            summary = done.stdout.partition("shop.example.test is installed")[2]
+            summary = done.stdout.partition("also reported these problems")[2]
             assert "pebble/www.example.test is not served" in summary, done.stdout
             assert (served_certificate("shop.example.test"), served_certificate("www.example.test")) == (other, issued)
             assert (host.folder / "etc/acme-manager/token").read_bytes() == before[
@@ -105,6 +124,9 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
 
         with case("a wildcard leaves the exact names their certificates, unless -replace is set"):
             await check_wildcard_installation(site.node, host, admin, [issued, other])
+
+        with case("the server shows a name that was left out"):
+            await check_left_out_name(site.node, host, admin)
 
         with case("only the files"):
             await issue(site.node, "mail.example.test")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from pathlib import Path
@@ -19,37 +18,43 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerRefused,
     apply_replacements,
     build_file_edits,
-    read_text_losslessly,
+    explain_generated_file,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.routing import (
     ANY_HOSTS,
     Address,
     Listener,
-    choose_local_address,
 )
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
     SiteEdit,
     SiteFinder,
     build_site_listeners,
-    plan_site_edits,
 )
 from acme_manager.agent.web_config.apache import (
+    find_inherited_name,
     list_server_names,
     list_tls_sites,
     parse_apache_config,
     read_apache_directives,
+    uses_proxy_protocol,
 )
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
+    HTTP_PORT,
+    HTTPS_PORT,
     Directive,
     list_arguments,
     split_host_and_port,
 )
-from acme_manager.common.installation.host_commands import HostCommandFailed, find_executable, run_host_command
+from acme_manager.agent.web_config.site_roles import (
+    is_apache_https_redirect,
+)
+from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.domain.hosts.service_snippets import APACHE
 
 _RED_HAT_SERVER_ROOT = Path("/etc/httpd")
@@ -58,10 +63,8 @@ _MAIN_FILES = ("apache2.conf", "httpd.conf", "conf/httpd.conf")
 _SYSCONFIG_FILES = (Path("/etc/sysconfig/apache2"), Path("/etc/sysconfig/httpd"))  # apachectl runs them as scripts
 _EXPORTED_VARIABLE = re.compile(r"""^export (\w+)=["']?([^\s"']*)""", re.MULTILINE)
 _ASSUME_SSL_MODULE = "LoadModule ssl_module"  # the change enables the module, and with it the sites that depend on it
-_SSL_ENGINE_ON = re.compile(r"^[ \t]*SSLEngine[ \t]+on\b", re.MULTILINE | re.IGNORECASE)
 _NAME_DIRECTIVES = frozenset({"servername", "serveralias"})
 _FILE_DIRECTIVES = frozenset({"sslcertificatefile", "sslcertificatekeyfile", "sslcertificatechainfile"})
-_TLS_PORT = 443
 
 
 def _get_config_folder() -> Path:
@@ -94,39 +97,53 @@ def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
     yield from (server_root / file for file in list_arguments(directives, "loadfile"))
 
 
-def _list_sites(directives: Sequence[Directive], server_root: Path) -> Sequence[EditableSite]:
+def _list_sites(files: ConfigFiles, directives: Sequence[Directive], server_root: Path) -> Sequence[EditableSite]:
     tls_sites = {id(site.block): site for site in list_tls_sites(directives, server_root)}
     sites = []
     for block in directives:
         if block.name != "virtualhost":
             continue
         tls_site = tls_sites.get(id(block))
-        targets = list_arguments(block.children, "redirect") + list_arguments(block.children, "rewriterule")
+        names = list(dict.fromkeys(list_server_names(block)))
+        addresses = _list_addresses(block, HTTPS_PORT if tls_site else HTTP_PORT)
+        inherits_name = tls_site and ANY_ADDRESS in dict(addresses) and not list_arguments(block.children, "servername")
+        text = files.read_text(block.path)
+        obstacle = explain_generated_file(block.path, text)
+        if any(block.start in span for span in _find_macro_spans(text, block.path)):
+            obstacle = f"the virtual host in {block.path} is part of a macro, which other sites may use"
         site = EditableSite(
             block=block,
-            names=list(dict.fromkeys(list_server_names(block))),
-            tls_addresses=_list_addresses(block) if tls_site else [],
+            names=names,
+            tls_addresses=addresses if tls_site else [],
             certificate_files=tls_site.certificate_files if tls_site else [],
-            is_redirect_only=any("https:" in target for target in targets),
+            http_addresses=[address for address in addresses if address[1] == HTTP_PORT and not tls_site],
+            proxy_addresses=addresses if uses_proxy_protocol(block, directives) else [],
+            inherited_name=find_inherited_name(directives) if inherits_name else "",
+            is_catch_all=set(names) <= {"localhost"},
+            redirects_to_https=is_apache_https_redirect(block, names),
+            obstacle=obstacle,
         )
         sites.append(site)
-    candidates = [site for site in sites if not site.names] or sites[:1]
-    template = next((site for site in candidates if not site.is_redirect_only), None)
-    return [msgspec.structs.replace(site, is_template=site is template) for site in sites]
+    return sites
 
 
-def _list_addresses(block: Directive) -> Sequence[Address]:
-    addresses = (split_host_and_port(word, _TLS_PORT) for word in block.words[1:])
+def _list_addresses(block: Directive, default_port: int) -> Sequence[Address]:
+    addresses = (split_host_and_port(word, default_port) for word in block.words[1:])
     return [(ANY_ADDRESS if host in {*ANY_HOSTS, "_default_"} else host, port) for host, port in addresses]
 
 
 def _get_planned_addresses(site: EditableSite) -> Sequence[Address]:
-    return site.tls_addresses or list(dict.fromkeys((host, _TLS_PORT) for host, _ in _list_addresses(site.block)))
+    return site.tls_addresses or list(dict.fromkeys((host, HTTPS_PORT) for host, _ in site.http_addresses))
 
 
 def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
     """Match as Apache does: the first virtual host wins, even if only a wildcard alias matches."""
-    positions = {name: position for position, site in reversed(list(enumerate(sites))) for name in site.names}
+    positions = {
+        name: position
+        for position, site in reversed(list(enumerate(sites)))
+        for name in (*site.names, site.inherited_name)
+        if name
+    }
     patterns = [name for name in positions if _is_pattern(name)]
 
     def find_site(name: str) -> EditableSite | None:
@@ -141,14 +158,14 @@ def _is_pattern(name: str) -> bool:
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
-    return build_site_listeners(_list_sites(*_read_configuration(files)), new, _index_sites)
+    return build_site_listeners(_list_sites(files, *_read_configuration(files)), new, _index_sites)
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     directives, server_root = _read_configuration(files)
-    sites = _list_sites(directives, server_root)
-    edits = plan_site_edits(sites, new, _index_sites)
-    editor = _VirtualHostEditor(files, server_root, directives, [site for site in sites if site.tls_addresses], new)
+    sites = _list_sites(files, directives, server_root)
+    edits, left_out = NamePlanner(sites, new, _index_sites).plan()
+    editor = _VirtualHostEditor(files, server_root, directives, sites, new)
     replacements = defaultdict(list)
     for edit in edits:
         if not edit.is_applied(new):
@@ -158,8 +175,8 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
     return WebServerConfigChange(
         edits=build_file_edits(replacements),
-        check=choose_local_address(_get_planned_addresses(edits[0].site)),
-        module="" if "ssl_module" in run_host_command([program, "-M"]) else _get_ssl_module_to_enable(),
+        left_out=left_out,
+        module="" if not edits or "ssl_module" in run_host_command([program, "-M"]) else _get_ssl_module_to_enable(),
         previous=[certificate for edit in edits for certificate in edit.previous],
     )
 
@@ -170,14 +187,13 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
     files: ConfigFiles
     server_root: Path
     global_directives: Sequence[Directive]
-    tls_sites: Sequence[EditableSite]
+    sites: Sequence[EditableSite]
     new: NewCertificate
 
     def list_replacements(self, edit: SiteEdit) -> Iterator[tuple[Path, Replacement]]:
         """Yield the changes for one edit, each with its file."""
         site = edit.site
         block = site.block
-        self._require_outside_macro(block)
         text = self.files.read_text(block.path)
         start_tag = text[block.start : block.body_start]
         body_end = text.rindex("\n", 0, block.end - 1) + 1
@@ -186,9 +202,9 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         names = edit.copy_names
         if not site.tls_addresses:
             hosts = (f"[{host}]" if ":" in host else host for host, _ in _get_planned_addresses(site))
-            start_tag = f"<VirtualHost {' '.join(f'{host}:{_TLS_PORT}' for host in hosts)}>\n"
+            start_tag = f"<VirtualHost {' '.join(f'{host}:{HTTPS_PORT}' for host in hosts)}>\n"
             new_body = self._remove_directives(new_body, block.path, {"sslengine"}) + "\tSSLEngine on\n"
-            names = site.names if any(map(self.new.match, site.names)) else self.new.names
+            names = self.new.names if site.is_catch_all and edit.site_names == site.names else edit.site_names
         elif not names:
             yield block.path, Replacement(block.body_start, body_end, new_body)
             return
@@ -202,23 +218,22 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         """Insert a virtual host before the wildcards that would hide it, or else after the hosts that it would hide."""
         addresses = set(_get_planned_addresses(source))
         anchor = source
-        for site in self.tls_sites:
-            if addresses.isdisjoint(site.tls_addresses):
-                continue
+        neighbors = [site for site in self.sites if not addresses.isdisjoint(site.tls_addresses)]
+        for site in (site for site in neighbors if not site.obstacle):
             if _hides_any_name(set(site.names) - set(names), names):
-                self._require_outside_macro(site.block)
                 return site.block.path, Replacement(site.block.start, site.block.start, f"{copy}\n")
-            if site.block.path == source.block.path or _hides_any_name(names, site.names):
+            must_stay_first = (
+                site is neighbors[0]
+                and self.sites.index(site) > self.sites.index(source)
+                and self._serves_unlisted_names(site)
+            )
+            if must_stay_first or site.block.path == source.block.path or _hides_any_name(names, site.names):
                 anchor = site
-        self._require_outside_macro(anchor.block)
         return anchor.block.path, Replacement(anchor.block.end, anchor.block.end, f"\n{copy}")
 
-    def _require_outside_macro(self, block: Directive) -> None:
-        if any(block.start in span for span in _find_macro_spans(self.files.read_text(block.path), block.path)):
-            raise WebServerRefused(
-                f"the virtual host in {block.path} is part of a macro, which other sites may use. To configure Apache "
-                "yourself, end the install command with `sudo sh -s -- -web-server=none`"
-            )
+    def _serves_unlisted_names(self, site: EditableSite) -> bool:
+        names = {name for file in site.certificate_files for name in self.new.read_certificate(file).names}
+        return site.is_catch_all or not names.issubset(site.names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:
         block = edit.site.block
@@ -230,8 +245,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             if list_arguments(scope, "sslcertificatechainfile"):
                 raise WebServerRefused(
                     f"the SSLCertificateChainFile in {block.path} would give the new certificate the wrong chain: "
-                    f"append the chain file to the existing certificate {certificate.path}, remove the directive, and "
-                    "run the command again"
+                    f"append the chain file to the existing certificate {certificate.path}, and remove the directive"
                 )
             keys = list_arguments(scope, "sslcertificatekeyfile")
             key = keys[index] if index < len(keys) else certificate.path  # Apache matches them by their order
@@ -280,24 +294,10 @@ def _get_ssl_module_to_enable() -> str:
     """Return the name of the TLS module for `a2enmod`. Raises WebServerRefused if the user must enable it manually."""
     if find_executable("a2enflag"):
         commands = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
-        raise WebServerRefused(f"Apache has no TLS yet: run `{commands}` as root, then run the install command again")
+        raise WebServerRefused(f"Apache has no TLS yet: run `{commands}` as root")
     if not find_executable("a2enmod"):
-        raise WebServerRefused(
-            "Apache has no TLS yet: install mod_ssl, restart httpd, and run the install command again"
-        )
+        raise WebServerRefused("Apache has no TLS yet: install mod_ssl, and restart httpd")
     return "ssl"
-
-
-def disable_unused_apache_modules(names: Sequence[str], reload_command: Sequence[str]) -> None:
-    """Disable these modules, unless a site uses TLS by now or another module depends on them."""
-    sites = _DEBIAN_SERVER_ROOT.glob("sites-enabled/*")
-    if names and not any(
-        _SSL_ENGINE_ON.search(read_text_losslessly(site_file)) for site_file in sites if site_file.is_file()
-    ):
-        for name in (*names, *names):  # twice, because modules may depend on each other
-            with suppress(HostCommandFailed):
-                run_host_command(["a2dismod", "-q", name])
-        run_host_command(reload_command)
 
 
 WEB_SERVER = WebServerDriver(
@@ -311,4 +311,5 @@ WEB_SERVER = WebServerDriver(
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
     helper_programs=["a2enmod", "a2dismod"],
+    shares_ports=True,
 )

@@ -13,22 +13,23 @@ from acme_manager.agent.setup.web_servers.change import (
     build_file_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.routing import (
     Address,
     Listener,
-    choose_local_address,
 )
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
     SiteEdit,
     SiteFinder,
     build_site_listeners,
-    plan_site_edits,
 )
 from acme_manager.agent.web_config.commands import CADDY_CONFIG, CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
+    HTTP_PORT,
+    HTTPS_PORT,
     Directive,
     split_host_and_port,
 )
@@ -38,11 +39,10 @@ from acme_manager.domain.hosts.service_snippets import CADDY
 CONFIG = CADDY_CONFIG
 _SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
 _TLS = re.compile(r"^[ \t]*tls\b[^\n{]*\n", re.MULTILINE)
-_TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]+[^\n{]*\n", re.MULTILINE)
+_TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]+[^\n]*\n", re.MULTILINE)
+_TLS_BLOCK = re.compile(r"^[ \t]*tls\b[^\n#]*\{", re.MULTILINE)
 _SNIPPET = re.compile(r"^\((\S+)\)[ \t]*\{[ \t]*\n(.*?)^\}", re.MULTILINE | re.DOTALL)
 _IMPORT = re.compile(r'^[ \t]*import[ \t]+(?P<target>"[^"\n]*"|\S+)[^\n]*\n?', re.MULTILINE)
-_HTTP_PORT = 80
-_TLS_PORT = 443
 
 
 def _list_code_files(files: ConfigFiles) -> Iterable[Path]:
@@ -60,31 +60,41 @@ def _list_code_files(files: ConfigFiles) -> Iterable[Path]:
 def _read_sites(files: ConfigFiles) -> Mapping[EditableSite, str]:
     """Return each site with its body, in which the snippets that have certificates are expanded."""
     text = files.read_text(CONFIG)
-    snippets = {name: body for name, body in _SNIPPET.findall(text) if _TLS_FILES.search(body)}
+    snippets = {
+        name: body for name, body in _SNIPPET.findall(text) if _TLS_FILES.search(body) or _TLS_BLOCK.search(body)
+    }
     sites = {}
     for match in _SITE.finditer(text):
         words = match["addresses"].replace(",", " ").split()
         body = _IMPORT.sub(lambda line: snippets.get(line["target"], line[0]), match["body"])
         tls_addresses = [_parse_site_address(word) for word in words if not _is_plain_address(word)]
+        addresses = tls_addresses or [_parse_site_address(word) for word in words]
+        http_addresses = [(ANY_ADDRESS, HTTP_PORT)] if any(port == HTTP_PORT for _, port in addresses) else []
+        is_catch_all = not all(name for name, _ in addresses)
         site = EditableSite(
             block=Directive(words, CONFIG, match.start(), match.end(), body_start=match.start("body")),
-            names=list(dict.fromkeys(name for name, _ in tls_addresses if name)),
+            names=list(dict.fromkeys(name for name, _ in addresses if name)),
             tls_addresses=list(dict.fromkeys((ANY_ADDRESS, port) for _, port in tls_addresses)),
             certificate_files=[Path(file) for file in _TLS_FILES.findall(body)],
-            default_addresses=[(ANY_ADDRESS, port) for name, port in tls_addresses if not name],
-            is_template=words in (["http://"], [f":{_HTTP_PORT}"]),
+            default_addresses=[(ANY_ADDRESS, port) for name, port in addresses if not name],
+            http_addresses=http_addresses,
+            is_catch_all=is_catch_all,
+            obstacle=f"the site's `tls` directive in {CONFIG} has options or placeholders"
+            if _TLS_BLOCK.search(body)
+            else "",
         )
         sites[site] = body
     return sites
 
 
 def _parse_site_address(address: str) -> Address:
-    return split_host_and_port(address.lower().rpartition("://")[2].partition("/")[0], _TLS_PORT)
+    default_port = HTTP_PORT if address.startswith("http://") else HTTPS_PORT
+    return split_host_and_port(address.lower().rpartition("://")[2].partition("/")[0], default_port)
 
 
 def _is_plain_address(address: str) -> bool:
     name, port = _parse_site_address(address)
-    return address.startswith("http://") or port == _HTTP_PORT or not (name or port == _TLS_PORT)
+    return address.startswith("http://") or port == HTTP_PORT or not (name or port == HTTPS_PORT)
 
 
 def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
@@ -98,14 +108,14 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     bodies = _read_sites(files)
-    edits = plan_site_edits(list(bodies), new, _index_sites)
+    edits, left_out = NamePlanner(list(bodies), new, _index_sites).plan()
     replacements: list[Replacement] = []
     for edit in edits:
         if not edit.is_applied(new):
             replacements += _list_replacements(edit, bodies[edit.site], new)
     return WebServerConfigChange(
         edits=build_file_edits({CONFIG: replacements}),
-        check=choose_local_address(edits[0].site.tls_addresses or [(ANY_ADDRESS, _TLS_PORT)]),
+        left_out=left_out,
         previous=[certificate for edit in edits for certificate in edit.previous],
     )
 
@@ -117,7 +127,7 @@ def _list_replacements(edit: SiteEdit, body: str, new: NewCertificate) -> Iterat
     retained = "".join(line[0] for line, certificate in existing if certificate.is_retained)
     new_body = f"\ttls {' '.join(new.paths)}\n{retained}{_TLS.sub('', body)}}}"
     if not site.tls_addresses:
-        addresses = list(edit.site_names or new.names)
+        addresses = list(filter(new.match, edit.site_names)) or list(new.names)
     elif edit.copy_names:
         addresses = [word for word in block.words if _parse_site_address(word)[0] in edit.copy_names]
         if addresses:
@@ -125,7 +135,7 @@ def _list_replacements(edit: SiteEdit, body: str, new: NewCertificate) -> Iterat
             yield Replacement(block.start, block.body_start, f"{', '.join(remaining)} {{\n")
         for name in edit.copy_names:
             if name not in site.names:
-                addresses += [f"{name}:{port}".removesuffix(f":{_TLS_PORT}") for _, port in site.tls_addresses]
+                addresses += [f"{name}:{port}".removesuffix(f":{HTTPS_PORT}") for _, port in site.tls_addresses]
     else:
         yield Replacement(block.body_start, block.end, new_body)
         return
@@ -143,4 +153,5 @@ WEB_SERVER = WebServerDriver(
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
+    shares_ports=True,
 )

@@ -1,9 +1,8 @@
-"""Changes to a web server's files: previewed first, and rolled back completely if the web server rejects them."""
+"""Plans a change to a web server's files, and predicts the result for each name."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from difflib import unified_diff
 from pathlib import Path
 
@@ -11,10 +10,18 @@ import msgspec
 
 from acme_manager.agent.setup.root_only import require_writable_only_by_root
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
-from acme_manager.agent.setup.web_servers.routing import Address, Listener, NameOutcome, compare_listeners
+from acme_manager.agent.setup.web_servers.routing import (
+    Address,
+    Listener,
+    NameOutcome,
+    choose_local_address,
+    compare_listeners,
+)
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.common.config.writing import write_config_file_atomically
-from acme_manager.common.errors import AcmeManagerError
+from acme_manager.agent.web_config.site_roles import (
+    is_generated_file,
+)
+from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
@@ -25,6 +32,11 @@ RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its fi
 
 class WebServerRefused(AcmeManagerError):
     """The web server can't be configured automatically; the message says why."""
+
+
+def explain_generated_file(path: Path, text: str) -> str:
+    """Return why a generated file is not edited; empty for other files."""
+    return f"another program generates {path}, and would overwrite the change" if is_generated_file(text) else ""
 
 
 class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,10 +102,11 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     edits: Sequence[ConfigFileEdit]
-    check: str
+    check: str = ""
     module: str = ""
     previous: Sequence[SiteCertificate] = ()
     outcomes: Sequence[NameOutcome] = ()
+    left_out: Mapping[str, str] = {}  # why the user has to configure a name, by name
 
     @property
     def served_files(self) -> frozenset[Path]:
@@ -125,6 +138,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     read_listeners: Callable[[ConfigFiles, NewCertificate], Mapping[Address, Listener]]
     list_code_files: Callable[[ConfigFiles], Iterable[Path]]
     helper_programs: Sequence[str] = ()  # other programs that the commands run
+    shares_ports: bool = False  # a new site can use any port that the web server has already opened
 
     @property
     def is_installed(self) -> bool:
@@ -143,57 +157,54 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         shipped = (name for name in self.process_names if (_SYSTEMD_UNIT_DIR / f"{name}.service").exists())
         return ["systemctl", systemctl_verb, next(shipped, self.process_names[0])]
 
-    def plan_change(self, new: NewCertificate, running_configs: Sequence[Sequence[Path]] = ()) -> WebServerConfigChange:
-        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError.
-
-        `running_configs` has the files of each running instance of the web server, beginning with its main file.
-        """
-        self._require_safe_to_run(())
-        if running_configs:
-            self._require_main_file_in_use(running_configs)
+    def plan_change(self, new: NewCertificate) -> WebServerConfigChange:
+        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError."""
+        self.require_safe_to_run(())
         change = self.plan_edits(PlannedConfigFiles(), new)
-        before = self.read_listeners(PlannedConfigFiles(), new)
-        after = self.read_listeners(PlannedConfigFiles(change.edits), new)
-        outcomes = compare_listeners(before, after, new.names)
-        self._require_intended_outcomes(outcomes, new)
+        for edit in change.edits:
+            if is_generated_file(edit.before):
+                raise WebServerRefused(explain_generated_file(edit.path, edit.before))
+        outcomes = self.predict_outcomes(change.edits, new)
+        served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
+        if change.edits and not served:
+            raise WebServerRefused(f"another site answers for {new.names[0]}, and hides the site of that name")
+        self._require_intended_outcomes(outcomes, new, change.left_out)
+        addresses = [outcome.address for outcome in served if outcome.address[1] and not outcome.proxy_protocol]
         previous = [certificate for certificate in dict.fromkeys(change.previous) if certificate.path != new.file]
-        return msgspec.structs.replace(change, previous=previous, outcomes=outcomes)
+        return msgspec.structs.replace(
+            change, previous=previous, outcomes=outcomes, check=choose_local_address(addresses)
+        )
 
-    def _require_main_file_in_use(self, running_configs: Sequence[Sequence[Path]]) -> None:
-        """Raise WebServerRefused if no running instance reads the configuration that would be edited."""
-        main_file = self.locate_main_file()
-        if os.path.realpath(main_file) not in {os.path.realpath(path) for paths in running_configs for path in paths}:
-            raise WebServerRefused(
-                f"{self.kind.name} runs with {running_configs[0][0]}, but the install command can only change "
-                f"{main_file}. To get the certificate files and configure {self.kind.name} yourself, end the install "
-                "command with `sudo sh -s -- -web-server=none`"
-            )
+    def predict_outcomes(self, edits: Sequence[ConfigFileEdit], new: NewCertificate) -> Sequence[NameOutcome]:
+        """Return what each name gets before and after some edits. Raises WebServerRefused and WebConfigUnreadable."""
+        before = self.read_listeners(PlannedConfigFiles(), new)
+        return compare_listeners(before, self.read_listeners(PlannedConfigFiles(edits), new), new.names)
 
-    def _require_intended_outcomes(self, outcomes: Sequence[NameOutcome], new: NewCertificate) -> None:
-        """Raise WebServerRefused if no name gets the new certificate, or a name gets the wrong kind of certificate."""
+    def _require_intended_outcomes(
+        self, outcomes: Sequence[NameOutcome], new: NewCertificate, left_out: Collection[str]
+    ) -> None:
+        """Raise WebServerRefused if a name gets a worse certificate, and Conflict if -replace has no effect."""
         for outcome in outcomes:
             exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
-            if exact_file and new.replaces_exact:
-                raise WebServerRefused(
+            if exact_file and new.replaces_exact and outcome.name not in left_out:
+                raise Conflict(
                     f"-replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still serve "
                     f"{exact_file}: run the install command without -replace, and then remove that file, and any SNI "
                     "filter for that name, from the web server's configuration"
                 )
-        served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
-        if not served:
-            raise WebServerRefused(
-                f"{self.kind.name} would not serve the certificate, because another site answers for {new.names[0]}: "
-                "put the site for that name before the other site, and run the install command again"
-            )
-        for outcome in served:
+            if outcome.breaks_name:
+                raise WebServerRefused(
+                    f"{outcome.name} would lose its certificate {outcome.before[0].path}: give that name its own "
+                    "site, or add the name to the new certificate"
+                )
             had_exact = find_best_match(outcome.before, outcome.name) is NameMatch.EXACT
             if had_exact and find_best_match(outcome.after, outcome.name) is not NameMatch.EXACT:
                 raise WebServerRefused(
                     f"the wildcard would displace {outcome.before[0].path}, the certificate for {outcome.name}: give "
-                    "that name its own site with that certificate, and run the install command again"
+                    "that name its own site with that certificate"
                 )
 
-    def _require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
+    def require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
         """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits."""
         programs = map(find_executable, (self.program, *self.process_names, *self.helper_programs))
         require_writable_only_by_root(self.kind.name, [Path(program) for program in programs if program])
@@ -202,35 +213,10 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
         require_writable_only_by_root(self.kind.name, sorted(paths))
 
-    def apply_config_change(self, change: WebServerConfigChange) -> None:
-        """Write the files and reload the web server. If the web server rejects them, restore the previous files.
-
-        Raises AcmeManagerError and OSError.
-        """
-        self._require_safe_to_run(change.edits)
-        try:
-            for edit in change.edits:
-                _write_or_remove_file(edit.path, edit.after)
-            if change.module:
-                run_host_command(["a2enmod", "-q", change.module])
-            run_host_command(self.test_command)
-            run_host_command(self.build_reload_command(RELOAD_IF_RUNNING))
-        except BaseException:
-            if change.module:
-                run_host_command(["a2dismod", "-q", change.module])
-            for edit in change.edits:
-                _write_or_remove_file(edit.path, edit.before)
-            raise
-
-
-def _write_or_remove_file(path: Path, text: str) -> None:
-    if not text:
-        path.unlink(missing_ok=True)
-        return
-    is_new = not path.exists()
-    write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
-    if is_new:  # the web server may start as another user
-        path.chmod(0o644)
+    def test_and_reload(self, systemctl_verb: str = RELOAD_IF_RUNNING) -> None:
+        """Validate the configuration, and reload the web server. Raises HostCommandFailed."""
+        run_host_command(self.test_command)
+        run_host_command(self.build_reload_command(systemctl_verb))
 
 
 def _read_process_name(proc_dir: Path) -> str:

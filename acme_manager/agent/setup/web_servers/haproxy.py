@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import count, pairwise
+from itertools import chain, count, pairwise
 from pathlib import Path
 
 import msgspec
@@ -26,7 +26,6 @@ from acme_manager.agent.setup.web_servers.routing import (
     UNKNOWN_NAME,
     Address,
     Listener,
-    choose_local_address,
     sort_by_client_preference,
 )
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS, HAPROXY_CONFIG
@@ -34,12 +33,13 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
     expand_crt_path,
     list_enabled_sections,
+    parse_bind_addresses,
     parse_haproxy_config,
     parse_lines,
     read_haproxy_sites,
 )
 from acme_manager.agent.web_config.model import (
-    ANY_ADDRESS,
+    HTTPS_PORT,
     Directive,
     Site,
     list_arguments,
@@ -50,8 +50,8 @@ from acme_manager.domain.hosts.service_snippets import HAPROXY
 CONFIG = HAPROXY_CONFIG
 _SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script
 _CRT_OPTION = re.compile(r"""#.*|(?<!\S)(?P<kind>crt|crt-list)[ \t]+["']?(?P<place>[^\s"'#]+)["']?""")
+_SOCKET_OPTION = re.compile(r" (?:accept-proxy|transparent|v4v6|v6only|(?:interface|namespace) \S+)")
 _CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
-_TLS_PORT = 443
 
 
 class _Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,17 +152,34 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
     for bind in _read_binds(files, new):
         addresses = [(address.host, address.port) for address in bind.site.addresses]
         names = frozenset(name for name in bind.names if not name.startswith("~"))
+        proxy_protocol = "accept-proxy" in bind.site.block.words
         for address in addresses or [(bind.site.block.words[1], 0)]:
-            listeners[address] = Listener(names, bind.select_certificates)
+            listeners[address] = Listener(
+                names, bind.select_certificates, bind.site.names, proxy_protocol=proxy_protocol
+            )
+    routed_names = frozenset(name for listener in listeners.values() for name in listener.site_names)
+    for line in chain.from_iterable(_list_http_binds_by_frontend(files)):
+        for plain in parse_bind_addresses(line):
+            listeners.setdefault(
+                (plain.host, plain.port), Listener(routed_names, has_tls=False, proxy_protocol=plain.proxy_protocol)
+            )
     return listeners
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     binds = _read_binds(files, new)
-    if not binds:
-        return _add_tls_bind(files, new)
     targets = [bind for bind in binds if any(map(new.match, bind.names)) or any(map(bind.find_entries, new.names))]
-    targets = targets or [next((bind for bind in binds if bind.site.addresses), binds[0])]
+    targets = targets or [bind for bind in binds if re.search(r":443(,|$)", bind.site.block.words[1])]
+    http_frontends = _list_http_binds_by_frontend(files)
+    if not targets and len(http_frontends) == 1 and not re.search(r"(?m)^\s*bind\s+\S*:443\b", files.read_text(CONFIG)):
+        return _add_tls_binds(files, http_frontends[0], new)
+    if not targets and len(binds) != 1:
+        raise WebServerRefused(
+            f"{CONFIG} has no `bind` with `ssl` for the name, and no single frontend that could get one"
+        )
+    targets = targets or list(binds)
+    if _read_lines(files, "crt-store") or list_arguments(_read_lines(files, "frontend", "listen"), "ssl-f-use"):
+        raise WebServerRefused(f"{CONFIG} loads certificates with `crt-store` or `ssl-f-use`")
     replacements: list[Replacement] = []
     previous: list[SiteCertificate] = []
     for bind in targets:
@@ -171,15 +188,10 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
             reviewed = _review_competing_certificates(bind, new)
             replacements += _add_certificate(files, bind, reviewed, new)
             previous += reviewed
-    addresses = [address for bind in targets for address in bind.site.addresses if not address.proxy_protocol]
     edits = _add_precedence_filters(build_file_edits({CONFIG: replacements}), new)
     for before, after in zip(binds, _read_binds(PlannedConfigFiles(edits), new), strict=True):
         _require_list_options_kept(before, after)
-    return WebServerConfigChange(
-        edits=edits,
-        check=choose_local_address([(address.host, address.port) for address in addresses]),
-        previous=previous,
-    )
+    return WebServerConfigChange(edits=edits, previous=previous)
 
 
 def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
@@ -196,32 +208,29 @@ def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
             if entry.list_line and entry.list_options:
                 raise WebServerRefused(
                     f"{name or 'names without a site'} would lose the options {' '.join(entry.list_options)}, which "
-                    f"{entry.list_line.path} sets for {entry.certificate.path}. To get only the certificate files, "
-                    "end the install command with `sudo sh -s -- -web-server=none`. Then add the certificate to that "
+                    f"{entry.list_line.path} sets for {entry.certificate.path}: add the certificate to that "
                     "list with the options that its names need"
                 )
 
 
-def _add_tls_bind(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
-    sections = list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
-    lines = [line for section in sections if section.name in {"frontend", "listen"} for line in section.children]
-    bind = next((line for line in lines if line.name == "bind" and re.search(r":80(,|$)", line.words[1])), None)
-    if bind is None:
-        raise WebServerRefused(
-            f"{CONFIG} has no `bind` on port 80 or with `ssl`: add a frontend, and run the install command again"
-        )
-    hosts = [address.removesuffix(":80") for address in bind.words[1].split(",") if address.endswith(":80")]
-    margin = files.read_text(CONFIG)[bind.start : bind.end].partition("bind")[0]
-    line = f"\n{margin}bind {','.join(f'{host}:{_TLS_PORT}' for host in hosts)} ssl crt {new.file}"
-    return WebServerConfigChange(
-        edits=build_file_edits({CONFIG: [Replacement(bind.end, bind.end, line)]}),
-        check=choose_local_address([(host.strip("[]") or ANY_ADDRESS, _TLS_PORT) for host in hosts]),
+def _list_http_binds_by_frontend(files: ConfigFiles) -> Sequence[Sequence[Directive]]:
+    frontends = (
+        [line for line in section.children if line.name == "bind" and re.search(r":80(,|$)", line.words[1])]
+        for section in list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
     )
+    return [binds for binds in frontends if binds]
 
 
-def _is_replaceable_for(certificate: SiteCertificate, name: str, new: NewCertificate) -> bool:
-    """Return True if the new certificate covers a name at least as specifically as an existing certificate."""
-    return new.match(name) >= max(find_best_match([certificate], name), NameMatch.WILDCARD)
+def _add_tls_binds(files: ConfigFiles, binds: Sequence[Directive], new: NewCertificate) -> WebServerConfigChange:
+    """Repeat the `bind` lines of port 80 for port 443, with the options that decide who can connect."""
+    replacements = []
+    for bind in binds:
+        hosts = [address.removesuffix(":80") for address in bind.words[1].split(",") if address.endswith(":80")]
+        margin = files.read_text(CONFIG)[bind.start : bind.end].partition("bind")[0]
+        options = "".join(_SOCKET_OPTION.findall(" ".join(bind.words)))
+        line = f"\n{margin}bind {','.join(f'{host}:{HTTPS_PORT}' for host in hosts)}{options} ssl crt {new.file}"
+        replacements.append(Replacement(bind.end, bind.end, line))
+    return WebServerConfigChange(edits=build_file_edits({CONFIG: replacements}))
 
 
 def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence[SiteCertificate]:
@@ -230,7 +239,7 @@ def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence
         (entry.certificate.path, name)
         for entry in bind.entries
         for name in entry.names
-        if f"*.{name}" not in entry.names and _is_replaceable_for(entry.certificate, name, new)
+        if f"*.{name}" not in entry.names and new.takes_name(name, [entry.certificate])
     ]
     return new.mark_retained_certificates(dict(competing), [name for _, name in competing])
 
@@ -250,7 +259,7 @@ def _add_certificate(
     start = replaced[0].option.start - 1  # an option starts after a space
     yield Replacement(start, start, f" crt {new.file}")
     for entry in replaced:
-        is_redundant = all(_is_replaceable_for(entry.certificate, name, new) for name in entry.names)
+        is_redundant = all(new.takes_name(name, [entry.certificate]) for name in entry.names)
         if is_redundant and entry.is_own_option:
             yield Replacement(entry.option.start - 1, entry.option.end, "")
 
@@ -304,8 +313,7 @@ def _format_filters(entry: _Entry, excluded: Collection[str]) -> str:
     if not entry.is_single_file:
         raise WebServerRefused(
             f"HAProxy would prefer {entry.certificate.path} for {min(excluded)}, and a file in a folder or bundle "
-            "can't have an SNI filter: move the file elsewhere, load it with its own `crt` option, and run the install "
-            "command again"
+            "can't have an SNI filter: move the file elsewhere, and load it with its own `crt` option"
         )
     kept = [name for name in entry.names if name not in excluded]
     return " ".join([*kept, *(f"!{name}" for name in sorted(excluded))])

@@ -34,6 +34,11 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     is_retained: bool = False
     max_precedence: NameMatch = NameMatch.EXACT
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether the certificate is neither expired nor a self-signed placeholder."""
+        return not self.expired and self.max_precedence is not NameMatch.NONE
+
     def match(self, name: str) -> NameMatch:
         """Return how the certificate matches a name. The apex of a wildcard counts as a part of the wildcard."""
         if self.expired:
@@ -77,6 +82,10 @@ class NewCertificate:
     def match(self, name: str) -> NameMatch:
         """Return how the new certificate matches a name."""
         return self.read_certificate(self.file).match(name)
+
+    def takes_name(self, name: str, existing: Iterable[SiteCertificate]) -> bool:
+        """Return True if the new certificate covers a name at least as specifically as the existing certificates."""
+        return self.match(name) >= max(find_best_match(existing, name), NameMatch.WILDCARD)
 
     def mark_retained_certificates(self, files: Iterable[Path], names: Sequence[str]) -> Sequence[SiteCertificate]:
         """Return a site's certificates, in order, marked if they stay beside the new certificate for these names.

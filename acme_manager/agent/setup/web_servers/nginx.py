@@ -17,24 +17,28 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerRefused,
     apply_replacements,
     build_file_edits,
+    explain_generated_file,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.routing import (
     Address,
     Listener,
-    choose_local_address,
 )
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
     SiteEdit,
     SiteFinder,
     build_site_listeners,
-    plan_site_edits,
+    find_default_site,
+    group_by_address,
 )
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
+    HTTP_PORT,
+    HTTPS_PORT,
     Directive,
     list_arguments,
     split_host_and_port,
@@ -44,6 +48,10 @@ from acme_manager.agent.web_config.nginx import (
     parse_listen_directives,
     parse_nginx_config,
     read_nginx_http_context,
+)
+from acme_manager.agent.web_config.site_roles import (
+    is_nginx_dead_end,
+    is_nginx_https_redirect,
 )
 from acme_manager.common.installation.host_commands import run_host_command
 from acme_manager.domain.hosts.service_snippets import NGINX
@@ -55,7 +63,6 @@ _CERTIFICATE_DIRECTIVE = "ssl_certificate"
 _KEY_DIRECTIVE = "ssl_certificate_key"
 _FILE_DIRECTIVES = (_CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE)
 _CODE_DIRECTIVES = {"load_module", "init_by_lua_file", "perl_modules"}
-_TLS_PORT = 443
 _DEFAULT_SERVER_OPTIONS = {"default_server", "default"}
 _COPIED_LISTEN_OPTIONS = {"ssl", "http2", "quic", "proxy_protocol"}  # the others may appear only once per address
 _NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
@@ -83,23 +90,40 @@ def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
                 pending += parse_nginx_config(files.read_text(path), path)
 
 
-def _list_sites(http: Sequence[Directive], folder: Path) -> Sequence[EditableSite]:
-    servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
+def _read_listens(block: Directive) -> Mapping[Address, set[str]]:
+    """Return the options of each address of a block. A Unix socket has no port."""
+    if not list_arguments(block.children, "listen"):
+        return {(ANY_IPV4_ADDRESS, HTTP_PORT): set()}
+    listens = parse_listen_directives(block)
+    return {(host, 0 if host.startswith("unix:") else port): options for (host, port), options in listens}
+
+
+def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> Sequence[EditableSite]:
+    servers = [(block, _read_listens(block)) for block in http if block.name == "server"]
     all_tls_addresses = {address for _, listens in servers for address in listens if "ssl" in listens[address]}
     inherited_files = list_arguments(http, _CERTIFICATE_DIRECTIVE)
     sites = []
     for block, listens in servers:
-        default_addresses = [address for address in listens if listens[address] & _DEFAULT_SERVER_OPTIONS]
-        files = list_arguments(block.children, _CERTIFICATE_DIRECTIVE) or inherited_files
+        paths = list_arguments(block.children, _CERTIFICATE_DIRECTIVE) or inherited_files
         rejects_clients = "on" in list_arguments(block.children, "ssl_reject_handshake")
+        names = list(dict.fromkeys(list_server_names(block)))
+        is_nameless = set(names) <= {"localhost"} or "_" in list_arguments(block.children, "server_name")
+        obstacle = explain_generated_file(block.path, files.read_text(block.path))
+        if any("$" in path for path in paths):
+            obstacle = f"the site in {block.path} selects its certificate with a variable"
         site = EditableSite(
             block=block,
-            names=list(dict.fromkeys(list_server_names(block))),
+            names=names,
             tls_addresses=[address for address in listens if address in all_tls_addresses],
-            certificate_files=[] if rejects_clients else [folder / file for file in files],
-            default_addresses=default_addresses,
-            is_template=(bool(default_addresses) or len(servers) == 1) and not rejects_clients,
-            is_redirect_only=any(code.startswith("30") for code in list_arguments(block.children, "return")[:1]),
+            certificate_files=[] if rejects_clients else [folder / path for path in paths],
+            default_addresses=[address for address in listens if listens[address] & _DEFAULT_SERVER_OPTIONS],
+            http_addresses=[
+                address for address in listens if address[1] == HTTP_PORT and address not in all_tls_addresses
+            ],
+            proxy_addresses=[address for address in listens if "proxy_protocol" in listens[address]],
+            is_catch_all=is_nameless and not (rejects_clients or is_nginx_dead_end(block)),
+            redirects_to_https=is_nginx_https_redirect(block, names),
+            obstacle=obstacle,
         )
         sites.append(site)
     return sites
@@ -124,15 +148,12 @@ def _matches_expression(expression: str, name: str) -> bool:
     try:
         return bool(name and re.search(_NAMED_GROUP.sub("(", expression.removeprefix("~")), name))
     except re.error:
-        raise WebServerRefused(
-            f"the effect of the change on `server_name {expression}` can't be predicted. To configure nginx yourself, "
-            "end the install command with `sudo sh -s -- -web-server=none`"
-        ) from None
+        raise WebServerRefused(f"the effect of the change on `server_name {expression}` can't be predicted") from None
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
     _, main_file = _locate_configuration()
-    sites = _list_sites(read_nginx_http_context(files, main_file), main_file.parent)
+    sites = _list_sites(files, read_nginx_http_context(files, main_file), main_file.parent)
     return build_site_listeners(sites, new, _index_sites)
 
 
@@ -140,19 +161,25 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     _, main_file = _locate_configuration()
     http = read_nginx_http_context(files, main_file)
     inherited_pairs = _list_file_pairs(http)
-    edits = plan_site_edits(_list_sites(http, main_file.parent), new, _index_sites)
-    replacements = defaultdict(list)
+    sites = _list_sites(files, http, main_file.parent)
+    edits, left_out = NamePlanner(sites, new, _index_sites).plan()
+    texts = {}
     for edit in edits:
         if edit.is_applied(new):
             continue
         block = edit.site.block
         existing = zip(_list_file_pairs(block.children) or inherited_pairs, edit.previous, strict=False)
         pairs = [new.paths, *(pair for pair, certificate in existing if certificate.is_retained)]
-        text = _BlockEditor(files, main_file.parent, edit).render(pairs)
-        replacements[block.path].append(Replacement(block.start, block.end, text))
+        texts[edit.site] = _BlockEditor(files, main_file.parent, edit).render(pairs)
+    for address, site in _find_overtaken_defaults(sites, edits):
+        text = texts.get(site) or files.read_text(site.block.path)[site.block.start : site.block.end]
+        texts[site] = _declare_default(text, site.block.path, address)
+    replacements = defaultdict(list)
+    for site, text in texts.items():
+        replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
     return WebServerConfigChange(
         edits=build_file_edits(replacements),
-        check=choose_local_address([address for edit in edits for address in _list_probe_addresses(edit.site)]),
+        left_out=left_out,
         previous=[certificate for edit in edits for certificate in edit.previous],
     )
 
@@ -162,15 +189,28 @@ def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]
     return list(zip(*(list_arguments(directives, name) for name in _FILE_DIRECTIVES), strict=False))
 
 
-def _list_probe_addresses(site: EditableSite) -> Iterator[Address]:
-    """Yield the TLS addresses that a site will have, without those that need the PROXY protocol."""
-    for (host, port), options in parse_listen_directives(site.block):
-        if "proxy_protocol" in options or host.startswith("unix:"):
+def _find_overtaken_defaults(
+    sites: Sequence[EditableSite], edits: Sequence[SiteEdit]
+) -> Iterator[tuple[Address, EditableSite]]:
+    """Yield the sites that are the default only as the first site at an address, where an earlier site gets TLS."""
+    plain_sites = [edit.site for edit in edits if not edit.site.tls_addresses]
+    for (host, port), group in group_by_address(sites).items():
+        default = find_default_site(group, (host, port))
+        if port != HTTPS_PORT or (host, port) in default.default_addresses or default.obstacle:
             continue
-        if not site.tls_addresses:
-            yield host, _TLS_PORT
-        elif (host, port) in site.tls_addresses:
-            yield host, port
+        if any(
+            (host, HTTP_PORT) in site.http_addresses and sites.index(site) < sites.index(default)
+            for site in plain_sites
+        ):
+            yield (host, port), default
+
+
+def _declare_default(text: str, path: Path, address: Address) -> str:
+    block = parse_nginx_config(text, path)[0]
+    for directive in block.children:
+        if address in _read_listens(msgspec.structs.replace(block, children=[directive])):
+            return f"{text[: directive.end - 1]} default_server{text[directive.end - 1 :]}"
+    return text
 
 
 class _BlockEditor(msgspec.Struct, frozen=True):
@@ -190,19 +230,20 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         if self.edit.copy_names:
             return f"{text}\n\n{self._set_files(self._copy_block(original), pairs)}"
         text = self._set_files(text, pairs)
-        return text if site.tls_addresses else self._insert_lines(text, _derive_tls_listen_lines(site.block))
+        return text if site.tls_addresses else self._insert_lines(text, _derive_tls_listen_lines(site))
 
     def _spell_names(self, names: Sequence[str]) -> Sequence[str]:
         """Return the names as the block spells them, because case matters in regular expressions."""
         spellings = {word.lower(): word for word in list_arguments(self.edit.site.block.children, "server_name")}
-        return [spellings.get(name, name) for name in names]
+        catch_all = ["_"] if self.edit.site.is_catch_all else []
+        return [spellings.get(name, name) for name in (*names, *catch_all)]
 
     def _copy_block(self, text: str) -> str:
         site = self.edit.site
         if any(map(_NAMED_GROUP.search, site.names)):
             raise WebServerRefused(
                 f"the `server` block in {site.block.path} can't be copied, because its `server_name` sets variables: "
-                f"add a block for {self.edit.copy_names[0]}, and run the install command again"
+                f"add a block for {self.edit.copy_names[0]}"
             )
         # A name that leaves the block needs the block's plain ports too.
         moves_names = not set(site.names) <= set(self.edit.site_names)
@@ -269,19 +310,14 @@ def _quote_if_needed(word: str) -> str:
     return f'"{word}"' if re.search(r"[\s;{}#']", word) else word
 
 
-def _derive_tls_listen_lines(block: Directive) -> Sequence[str]:
-    """Return the `listen` directives that add TLS: with the block's addresses and PROXY protocol, on port 443."""
-    listens = list(parse_listen_directives(block))
-    if not listens:  # the first `listen` ends the implied port 80
-        return ["listen 80;", f"listen {_TLS_PORT} ssl;"]
-    lines = []
-    for (host, _), options in listens:
-        if host.startswith("unix:"):
-            continue
-        address = f"[{host}]:{_TLS_PORT}" if ":" in host else f"{host}:{_TLS_PORT}"
-        words = ["listen", address.removeprefix(f"{ANY_IPV4_ADDRESS}:"), *(options & {"proxy_protocol"}), "ssl;"]
-        lines.append(" ".join(words))
-    return list(dict.fromkeys(lines)) or [f"listen {_TLS_PORT} ssl;"]
+def _derive_tls_listen_lines(site: EditableSite) -> Sequence[str]:
+    """Return the `listen` directives for port 443, with the addresses and the PROXY protocol of port 80."""
+    lines = [] if list_arguments(site.block.children, "listen") else ["listen 80;"]  # any `listen` ends the implied one
+    for host, port in site.http_addresses:
+        address = f"[{host}]:{HTTPS_PORT}" if ":" in host else f"{host}:{HTTPS_PORT}"
+        options = "proxy_protocol ssl" if (host, port) in site.proxy_addresses else "ssl"
+        lines.append(f"listen {address.removeprefix(f'{ANY_IPV4_ADDRESS}:')} {options};")
+    return lines
 
 
 WEB_SERVER = WebServerDriver(

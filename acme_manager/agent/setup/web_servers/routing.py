@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.setup.web_servers.key_types import NameMatch, SiteCertificate
-from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS
+from acme_manager.agent.setup.web_servers.key_types import NameMatch, SiteCertificate, find_best_match
+from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, HTTPS_PORT
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 Address = tuple[str, int]
@@ -21,10 +21,16 @@ UNKNOWN_NAME = ""
 
 
 class Listener(msgspec.Struct, frozen=True):
-    """The names that are known at one TLS address, and the function that returns the certificates for any name."""
+    """The names that are known at one address, and the function that returns the certificates for any name."""
 
     names: frozenset[str]
-    select_certificates: Callable[[str], Sequence[SiteCertificate]]
+    select_certificates: Callable[[str], Sequence[SiteCertificate]] = lambda _name: ()
+    site_names: frozenset[str] = frozenset()  # without the names that only certificates have
+    has_tls: bool = True
+    proxy_protocol: bool = False
+
+
+_NO_LISTENER = Listener(frozenset())
 
 
 class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +40,29 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     address: Address
     before: tuple[SiteCertificate, ...]
     after: tuple[SiteCertificate, ...]
+    has_tls: bool = True
+    proxy_protocol: bool = False
+    is_configured: bool = False  # a site has the name, at any address
+    has_own_site: bool = False  # a site at this address has the name after the change
+    is_new_address: bool = False
+    gains_site: bool = False  # the name's site on port 80 gets this address
+    loses_site: bool = False
+
+    @property
+    def was_covered(self) -> bool:
+        """Whether the name got a certificate for that name before the change."""
+        return any(is_name_covered(certificate.names, self.name) for certificate in self.before)
+
+    @property
+    def is_covered(self) -> bool:
+        """Whether the name gets a certificate for that name after the change."""
+        return any(is_name_covered(certificate.names, self.name) for certificate in self.after)
+
+    @property
+    def breaks_name(self) -> bool:
+        """Whether a name that may be in use gets a hostname mismatch. A wildcard is no sign that its apex is in use."""
+        is_in_use = self.is_configured or find_best_match(self.before, self.name) is NameMatch.EXACT
+        return is_in_use and self.was_covered and not self.is_covered and "*" not in self.name
 
     def gets_file(self, file: Path) -> bool:
         """Return True if the name gets this certificate after the change."""
@@ -51,16 +80,30 @@ def compare_listeners(
     before: Mapping[Address, Listener], after: Mapping[Address, Listener], new_names: Collection[str]
 ) -> Sequence[NameOutcome]:
     """Return the outcome for every known name at every address."""
+    configured = {name for listener in before.values() for name in listener.site_names}
+    plain_names = {name for listener in before.values() if not listener.has_tls for name in listener.site_names}
     outcomes = []
-    for address, listener in after.items():
+    for address, known in {**before, **after}.items():
         previous = _find_listener(before, address)
-        completed = _complete_prefix_patterns(listener.names, new_names)
-        for name in sorted({*listener.names, *previous.names, *new_names, *completed, UNKNOWN_NAME}):
+        listener = _find_listener(after, address)
+        names = {*listener.names, *previous.names, *new_names, *_complete_prefix_patterns(listener.names, new_names)}
+        if address[1] == HTTPS_PORT:
+            names |= plain_names
+        added_names = (listener.site_names - previous.site_names) & plain_names
+        removed_names = previous.site_names - listener.site_names
+        for name in sorted({*names, UNKNOWN_NAME}):
             outcome = NameOutcome(
                 name=name,
                 address=address,
                 before=sort_by_client_preference(previous.select_certificates(name)),
                 after=sort_by_client_preference(listener.select_certificates(name)),
+                has_tls=known.has_tls,
+                proxy_protocol=known.proxy_protocol,
+                is_configured=name in configured,
+                has_own_site=name in listener.site_names,
+                is_new_address=previous is _NO_LISTENER,
+                gains_site=name in added_names,
+                loses_site=listener is _NO_LISTENER or name in removed_names,
             )
             outcomes.append(outcome)
     return outcomes
@@ -77,7 +120,7 @@ def _find_listener(listeners: Mapping[Address, Listener], address: Address) -> L
     for candidate in (host, ANY_IPV6_ADDRESS if ":" in host else ANY_IPV4_ADDRESS, ANY_ADDRESS):
         if (candidate, port) in listeners:
             return listeners[candidate, port]
-    return Listener(frozenset(), lambda _name: ())
+    return _NO_LISTENER
 
 
 def sort_by_client_preference(certificates: Iterable[SiteCertificate]) -> tuple[SiteCertificate, ...]:
@@ -88,12 +131,14 @@ def sort_by_client_preference(certificates: Iterable[SiteCertificate]) -> tuple[
 def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) -> Sequence[str]:
     """Return notes on the other names that change their certificate, and on covered names that don't get `new`."""
     served_names = {outcome.name for outcome in outcomes if outcome.gets_file(new.path)}
+    outcomes = [outcome for outcome in outcomes if outcome.has_tls]
+    https_names = {outcome.name for outcome in outcomes if outcome.was_covered or outcome.is_covered}
     changed = []
     kept = []
     for outcome in sorted(outcomes, key=lambda outcome: outcome.name == UNKNOWN_NAME):
         label = f"  {outcome.name or 'names without a site'} on port {outcome.address[1]}"
         is_requested = outcome.name in new.names and outcome.gets_file(new.path)
-        is_first_default = outcome.name == UNKNOWN_NAME and not outcome.before
+        is_first_default = not (outcome.before or outcome.gains_site or outcome.name in https_names)
         if outcome.before == outcome.after:
             if outcome.name not in served_names and is_name_covered(new.names, outcome.name):
                 kept.append(f"{label}: {_format_files(outcome.after, new)}")

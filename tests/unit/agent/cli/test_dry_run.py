@@ -12,8 +12,10 @@ import trio
 from acme_manager.agent.cli import setup_host, upgrade_agent
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.cli.main import main
+from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.domain.access.token import encode_bearer_token
 from tests.unit.agent.conftest import cheap_files, no_services
 from tests.unit.agent.harness import Host, Server, host
@@ -102,8 +104,8 @@ def prepare_setup(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
-    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", enroll)
-    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: setup_host.AgentRunResult())
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", enroll)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: AgentRunResult())
 
 
 def prepare_upgrade(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

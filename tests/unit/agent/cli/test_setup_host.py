@@ -14,24 +14,47 @@ import yaml
 from msgspec.structs import replace
 
 from acme_manager.agent.apply import PlannedStepResult
-from acme_manager.agent.cli import setup_host
+from acme_manager.agent.cli import setup_host, setup_install
 from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup import plan
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.transaction import addresses, apply
+from acme_manager.agent.setup.transaction.addresses import is_address_in_use
+from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.web_servers import caddy, change, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
+from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.certificates.certificate import Certificate
-from tests.support.program import find_program
 from tests.support.self_signed import write_certificate
 from tests.unit.agent.setup.nginx_site import use_nginx_site
 
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
 Setup = Callable[..., tuple[int, str]]
+
+
+class FakeComparison:
+    """Confirms a plan without connections. tests/integration/agent/test_install_transaction.py has a web server."""
+
+    losses = ()
+
+    def __init__(self, outcomes, *_, new_file, **_options):
+        self.confirmed = {outcome for outcome in outcomes if outcome.gets_file(new_file)}
+
+    async def record_baseline(self):
+        pass
+
+    async def compare(self):
+        return ComparisonResult(losses=self.losses, confirmed=self.confirmed)
+
+    async def find_unrestored_sites(self):
+        return []
 
 
 @pytest.fixture(name="setup")
@@ -40,19 +63,22 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     entry = {"issuer": "le", "domain": "a.test"}
     monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
-    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
-    monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
-    monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ())  # whatever this machine has there
-    monkeypatch.setattr(setup_host, "list_running_config_files", lambda _: [])
+    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)  # whatever this machine has there
+    monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
+    monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
+    monkeypatch.setattr(plan, "list_running_config_files", lambda _: [])
 
     def use(_host: object, _code: str, for_good: bool = False, error: str = "") -> HostEnrollment:
         assert error or not for_good, "the code is used"
         return HostEnrollment("alice", ["a.test"], entry, "")
 
-    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", use)
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", use)
 
     def setup(*flags: str) -> tuple[int, str]:
-        code = setup_host.main(["-server=https://acme.test", f"-root={tmp_path}", *flags])
+        server = [] if "-retry" in flags else ["-server=https://acme.test"]
+        code = setup_host.main([*server, f"-root={tmp_path}", *flags])
         output = capsys.readouterr()
         return code, output.out + output.err
 
@@ -60,7 +86,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 
 def test_host_without_a_web_server_gets_instructions(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(setup_host, "detect_web_servers", dict)
+    monkeypatch.setattr(setup_install, "detect_web_servers", dict)
     code, output = setup("-yes")
     assert (code, len(output.splitlines())) == (1, 1)
     assert "this host has none of nginx, Apache, HAProxy, Caddy" in output
@@ -73,12 +99,8 @@ def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyP
     site = tmp_path / "site"
     use_nginx_site(monkeypatch, site)
     monkeypatch.setattr(change, "run_host_command", lambda _: "")
-    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult())
-
-    async def find_no_error(*_: object) -> str:
-        return ""
-
-    monkeypatch.setattr(setup_host, "find_serving_error", find_no_error)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: AgentRunResult())
+    monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, enrollment: enrollment)
     return site
 
 
@@ -86,7 +108,7 @@ def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str
     """Have the server offer a certificate, and install its file as the agent would."""
     key_type = {"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]
     code = HostEnrollment("alice", [domain], {"issuer": "le", "domain": domain, "name": name}, "token", key_type)
-    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: code)
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: code)
     file = AgentInstallation(root).get_certificate_dir() / f"{name}.fullchain.pem"
     write_certificate(file, algorithm, [domain])
     file.with_name(f"{Path(name).name}.key").touch()
@@ -103,9 +125,9 @@ def test_summary_says_who_renews_the_certificate(
     certificate = Certificate(owner="alice", name="shop", imported=imported, expires="2031-05-06 07:08:09 +0000 UTC")
     step = CertificatePlanInput(identity="shop", server_certificate=certificate).make_keep_step("up to date")
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=step)])
-    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: outcome)
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
-    monkeypatch.setattr(setup_host, "run_host_command", lambda _: "")
+    monkeypatch.setattr(setup_install, "run_host_command", lambda _: "")
     assert f"is installed and {promise};" in setup("-web-server=none")[1]
 
 
@@ -166,25 +188,65 @@ def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
     nginx_site.write_text("server { listen 80; server_name a.test; }\n")
     monkeypatch.setattr(caddy, "CONFIG", tmp_path / "Caddyfile")
     caddy.CONFIG.write_text("a.test {\n}\n")
-    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: [web_server])
+    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: [web_server])
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     assert setup("-yes")[0] == 0
     (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     assert entry.get("check") == check
 
 
-def test_setup_fails_if_the_certificate_is_not_served_although_the_agent_reports_no_problem(
+def read_left_out_names(root: Path) -> set[str]:
+    evidence = EvidenceStore().load(AgentInstallation(root).load_config(pull_only=True).common)
+    return {name for known in evidence.values() for name in known.left_out_names}
+
+
+def test_failed_setup_is_rolled_back_and_retried_without_an_enrollment_token(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(address: str, *_: object) -> str:
-        return f"{address} refused the connection"
-
-    monkeypatch.setattr(setup_host, "find_serving_error", refuse)
-    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
-    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    before = "server { listen 80; server_name a.test; }\n"
+    nginx_site.write_text(before)
+    offer(monkeypatch, tmp_path, "new", "ECDSA").with_name("new.crt").touch()
+    monkeypatch.setattr(FakeComparison, "losses", ["a loss"])
     code, output = setup("-yes")
-    assert code == 1
-    assert "a.test is not served: 127.0.0.1:443 refused the connection" in output
+    assert (code, nginx_site.read_text(), read_left_out_names(tmp_path)) == (1, before, {"a.test"})
+    assert "a loss\nThe previous configuration of nginx is restored" in output
+    assert '"token":""' in AgentInstallation(tmp_path).unfinished_setup.read_text()
+
+    monkeypatch.setattr(FakeComparison, "losses", [])
+    monkeypatch.delattr(HostEnroller, "submit_enrollment_token")
+    code, output = setup("-retry", "-yes")
+    assert (code, output.splitlines()[-1]) == (0, "  a.test: served by nginx on port 443")
+    assert not read_left_out_names(tmp_path)
+    assert "no unfinished setup" in setup("-retry", "-yes")[1]
+
+
+def test_generated_file_gets_the_lines_to_add(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = "#ATTENTION!\n#\n#DO NOT MODIFY THIS FILE\nserver { listen 80; server_name a.test; }\n"
+    nginx_site.write_text(before)
+    file = offer(monkeypatch, tmp_path, "new", "ECDSA")
+    code, output = setup("-yes")
+    assert (code, nginx_site.read_text()) == (3, before)
+    assert f"ssl_certificate {file};" in output
+    assert output.splitlines()[-1].startswith("  a.test: not served: another program generates")
+    assert "post_cmd_run" in AgentInstallation(tmp_path).config.read_text()
+
+
+def test_undo_to_an_expired_certificate_needs_force(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    old = tmp_path / "old.pem"
+    write_certificate(old, "ECDSA", ["a.test"], days=-1)
+    before = f"server {{ listen 443 ssl; server_name a.test; ssl_certificate {old}; ssl_certificate_key {old}; }}\n"
+    nginx_site.write_text(before)
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("-yes")[0] == 0
+    code, output = setup("-undo", "-yes")
+    assert (code, str(old) in nginx_site.read_text()) == (1, False)
+    assert "expired" in output.partition(f"a.test would get {old}")[2]
+    assert (setup("-undo", "-yes", "-force")[0], nginx_site.read_text()) == (0, before)
 
 
 @pytest.fixture(name="without_verification")
@@ -242,7 +304,7 @@ def test_undo_removes_the_certificate_list_that_the_setup_created(
     assert setup("-yes", "-web-server=haproxy")[0] == 0
     [certificate_list] = tmp_path.glob("*.crt-list")
     assert certificate_list.read_text().endswith(" *.a.test !pay.a.test\n")
-    assert setup("-undo", "-yes")[0] == 0
+    assert setup("-undo", "-yes", "-force")[0] == 0  # the certificates are self-signed
     assert (config.read_text(), certificate_list.exists()) == (before, False)
 
 
@@ -265,19 +327,19 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Apache accepts a port that another program has, and ends when it is reloaded; nginx, at its next start."""
-    find_program("ss")
     site = tmp_path / "site"
     use_nginx_site(monkeypatch, site)
-    monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ["127.0.0.1"])
+    monkeypatch.setattr(addresses, "is_address_in_use", is_address_in_use)
     with socket.create_server(("127.0.0.1", 0)) as other:
         site.write_text(f"server {{ listen 127.0.0.1:{other.getsockname()[1]} ssl; server_name a.test; }}\n")
         before = site.read_text()
-        code, output = setup("-yes")
+        code, output = setup()
     assert (code, site.read_text()) == (1, before)
-    assert "another process uses port" in output.splitlines()[-1]
+    assert "another process uses port" in output
+    assert "leave nginx unchanged?" in output
     with pytest.raises(AssertionError, match="the code is used"):
         setup("-yes")
-    monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path)
     monkeypatch.setattr(WebServerDriver, "is_running", False)
     assert "nginx is not running: start it" in setup("-yes")[1]
 
@@ -286,7 +348,7 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, applied = tmp_path / "site", list[object]()
-    site.write_text("old")
+    site.write_text("old;")
     facts = HostSetupMetadata(
         name="a.test", web_server="nginx", own=[], edited=[str(site)], uses=["new"], was_enabled=False
     )
@@ -295,10 +357,11 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     site.write_text("changed, new")
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     monkeypatch.setattr(WebServerDriver, "is_running", True)
-    monkeypatch.setattr(WebServerDriver, "apply_config_change", lambda _, change: applied.append(change.edits))
+    monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda _: applied.append(site.read_text()))
+    use_nginx_site(monkeypatch, site)
     assert "Revert them manually" in setup("-undo", "-yes")[1]
-    site.write_text("old")
-    assert (setup("-undo", "-yes")[0], applied) == (0, [[]])
+    site.write_text("old;")
+    assert (setup("-undo", "-yes")[0], applied) == (0, ["old;"])
 
 
 def test_missing_write_permission_does_not_consume_the_enrollment_token(
@@ -317,23 +380,19 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
     site.write_text("server { listen 80; }\n")
     use_nginx_site(monkeypatch, site)
     monkeypatch.setattr(
-        setup_host.HostEnroller,
+        HostEnroller,
         "submit_enrollment_token",
         lambda *_: HostEnrollment("a", ["a.test"], {"issuer": "le", "domain": "a.test"}, "t"),
     )
-    monkeypatch.setattr(
-        setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult(problems=["no server answered"])
-    )
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: AgentRunResult(problems=["no server answered"]))
     code, output = setup("-yes")
     assert (code, site.read_text()) == (1, "server { listen 80; }\n")
-    assert output.splitlines()[-1] == "no server answered"
+    assert output.splitlines()[-2] == "no server answered"
 
 
 def test_certificate_name_cannot_inject_web_server_directives(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     entry = {"issuer": "le", "domain": "a.test", "name": "a; } include /tmp/x"}
-    monkeypatch.setattr(
-        setup_host.HostEnroller, "submit_enrollment_token", lambda *_: HostEnrollment("a", ["a.test"], entry, "")
-    )
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: HostEnrollment("a", ["a.test"], entry, ""))
     code, output = setup("-yes")
     assert code == 1
     assert "Request a certificate with a simpler name" in output
@@ -345,13 +404,14 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     before = "server { listen 80; server_name a.test; }"
     nginx_site.write_text(before)
     instances = [[tmp_path / "other.conf"]]
-    monkeypatch.setattr(setup_host, "list_running_config_files", lambda _: instances)
+    monkeypatch.setattr(plan, "list_running_config_files", lambda _: instances)
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
     code, output = setup("-yes")
-    assert (code, nginx_site.read_text()) == (1, before)
+    assert (code, nginx_site.read_text()) == (3, before)
     assert f"nginx runs with {tmp_path}/other.conf" in output
     (tmp_path / "link.conf").symlink_to("nginx.conf")
     instances.append([tmp_path / "link.conf"])
-    assert setup("-dry-run")[0] == 0
+    assert setup("-retry", "-yes")[0] == 0
 
 
 @pytest.mark.parametrize(
@@ -388,7 +448,7 @@ def test_each_certificate_has_one_entry(
     if renamed_to:
         renamed = Certificate(**request, owner="alice", name=renamed_to, uid="1")
         enrollment = replace(enrollment, readable_certificates=[renamed])
-    monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
 
     code, output = setup("-yes")
     assert code == 0, output
@@ -404,7 +464,7 @@ def test_setup_fails_if_the_agent_installs_another_certificate(
     offer(monkeypatch, tmp_path, "www", "ECDSA")
     subject = CertificatePlanInput(identity="www", server_certificate=Certificate(owner="alice", name="old"))
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=subject.make_keep_step("up to date"))])
-    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: outcome)
     code, output = setup("-web-server=none")
     assert code == 1
     assert "installs alice/old instead of alice/www" in output
@@ -423,7 +483,7 @@ def test_replace_moves_a_site_to_the_wildcard_and_can_be_undone(
     assert nginx_site.read_text() == before
     assert f"{own} is no longer served" in setup("-yes", "-replace")[1]
     assert nginx_site.read_text().split() == before.replace("/www.", "/all.").split()
-    assert setup("-undo", "-yes")[0] == 0
+    assert setup("-undo", "-yes", "-force")[0] == 0  # the certificates are self-signed
     assert nginx_site.read_text() == before
 
 
@@ -432,7 +492,7 @@ def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_n
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
-    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: ["haproxy"])
+    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: ["haproxy"])
     own = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("own.pem")
     write_certificate(own, "ECDSA", ["www.a.test", "b.test"])
     haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt {own}\n")

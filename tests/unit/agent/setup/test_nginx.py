@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from acme_manager.agent.setup.web_servers import nginx
-from acme_manager.agent.setup.web_servers.change import WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import format_outcome_notes
 from acme_manager.agent.web_config.model import WebConfigUnreadable
+from tests.support.self_signed import write_certificate
 from tests.unit.agent.setup.nginx_site import use_nginx_site
 
 PATHS = ["/certs/new.pem", "/certs/new.key"]
@@ -74,8 +74,7 @@ def test_changes_are_idempotent_and_nothing_is_guessed(change) -> None:
     after, _ = change(DEBIAN, "www.example.com")
     assert change(after, "www.example.com")[0] == ""
     two = "server { listen 80; server_name a.test; } server { listen 80; server_name b.test; }"
-    with pytest.raises(WebServerRefused, match=r"no site for example.com"):
-        change(two, "example.com")
+    assert change(two, "example.com") == ("", "")
     assert "ssl" in change(two, "b.test")[0].partition("b.test")[0].rpartition("server {")[2]
 
 
@@ -109,8 +108,7 @@ def test_second_certificate_does_not_displace_the_first(change, monkeypatch: pyt
     assert check == "127.0.0.1:443"
     assert change(both, "shop.example.com")[0] == ""
     shared = "server { listen 443 ssl; server_name a.test b.test; ssl_certificate a; ssl_certificate_key b; }"
-    with pytest.raises(WebServerRefused, match=r"together with b\.test, which this certificate lacks"):
-        change(shared * 2, "a.test")  # for IPv4 and IPv6
+    assert change(shared * 2, "a.test") == ("", "")  # for IPv4 and IPv6
 
 
 def test_plan_lists_a_prefix_site_that_keeps_its_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,3 +119,54 @@ def test_plan_lists_a_prefix_site_that_keeps_its_certificate(tmp_path: Path, mon
     new = NewCertificate(names=["*.a.test"], paths=PATHS)
     notes = format_outcome_notes(nginx.WEB_SERVER.plan_change(new).outcomes, new.read_certificate(new.file))
     assert notes[-1].endswith("covers them:\n  mail.a.test on port 443: /old.pem")
+
+
+A_PLAIN = "listen 80; server_name a.test;"
+B_PLAIN = "listen 80; server_name b.test;"
+TO_HTTPS = "location / { return 301 https://$host$request_uri; }"
+# The sites, the positions of the sites that get a certificate for a.test and b.test, and the names that are left out.
+LAYOUTS = {
+    "nameless TLS site": (["listen 80 default_server;", "TLS(a)"], [1], []),
+    "redirect beside a placeholder": ([A_PLAIN + TO_HTTPS, "TLS(other)"], [1], []),
+    "own site beside a working default": ([A_PLAIN, "TLS(a)"], [1], []),
+    "own sites beside a placeholder": ([A_PLAIN, B_PLAIN, "TLS(other)"], [0, 1], []),
+    "default that rejects requests": (["TLS(a) return 444;", A_PLAIN], [1], []),
+    "TLS site and plain site": (["TLS(a) server_name a.test;", B_PLAIN], [0, 1], []),
+    "alias that never worked": (["TLS(a) server_name a.test 10.0.0.1;"], [0], []),
+    "redirect to another name": ([A_PLAIN + "return 301 https://b.test;", B_PLAIN], [0, 1], []),
+    "redirect to itself": ([A_PLAIN + TO_HTTPS, B_PLAIN], [1], ["a.test"]),
+    "internal port": (["listen 8081; server_name a.test b.test;", B_PLAIN], [1], ["a.test"]),
+    "shared plain site": (
+        ["listen 80; server_name a.test other.test;", "TLS(other) server_name other.test;"],
+        [],
+        ["a.test"],
+    ),
+    "address that hides sites": (
+        ["listen 127.0.0.9:80; server_name a.test;", "TLS(other) server_name other.test;"],
+        [],
+        ["a.test"],
+    ),
+    "variable": ([A_PLAIN, "listen 443 ssl; ssl_certificate /$ssl_server_name;"], [], ["a.test", "b.test"]),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_each_name_gets_its_own_site_or_is_left_out(layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    blocks, positions, left_out = LAYOUTS[layout]
+    text = "".join(f"server {{ {block} }}\n" for block in blocks)
+    for label in ("a", "other"):
+        file = tmp_path / f"{label}.pem"
+        write_certificate(file, "ECDSA", [f"{label}.test"])
+        text = text.replace(f"TLS({label})", f"listen 443 ssl; ssl_certificate {file}; ssl_certificate_key {file};")
+    site = tmp_path / "site"
+    site.write_text(text)
+    use_nginx_site(monkeypatch, site)
+    planned = nginx.WEB_SERVER.plan_change(NewCertificate(names=["a.test", "b.test"], paths=PATHS))
+    edited = "".join(edit.after for edit in planned.edits).split("server {")[1:]
+    assert [position for position, block in enumerate(edited) if PATHS[0] in block] == positions
+    assert list(planned.left_out) == left_out
+
+
+def test_default_site_stays_the_default_if_an_earlier_site_gets_tls(change) -> None:
+    after, _ = change(f"server {{ {A_PLAIN} }} server {{ listen 443 ssl; server_name b.test; }}", "a.test")
+    assert after.endswith("server { listen 443 ssl default_server; server_name b.test; }")

@@ -10,9 +10,12 @@ import subprocess
 import pytest
 
 from acme_manager.agent.setup.root_only import WritableByOtherUser, require_writable_only_by_root
+from acme_manager.agent.setup.transaction.apply import WebServerTransaction
+from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.domain.certificates.client_validation import TrustStore
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the rule applies to root")
 OTHER_ID = 65534
@@ -78,6 +81,11 @@ def test_neither_setup_nor_undo_runs_a_web_server_that_another_user_controls(tmp
     with pytest.raises(WritableByOtherUser, match=f"can write {tmp_path / writable},"):
         module.WEB_SERVER.plan_change(NewCertificate(names=["a.test"], paths=["/a.pem", "/a.key"]))
     with pytest.raises(WritableByOtherUser):
-        module.WEB_SERVER.apply_config_change(WebServerConfigChange(edits=[], check=""))
+        WebServerTransaction(
+            server=module.WEB_SERVER,
+            change=WebServerConfigChange(edits=[]),
+            trust=TrustStore(()),
+            interruption=Interruption(),
+        ).run()
     harmless = {"-V"} if module is nginx and writable != "program" else set()  # reads no configuration
     assert set((tmp_path / "runs").read_text().split()) == harmless

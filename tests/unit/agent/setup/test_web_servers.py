@@ -14,6 +14,7 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.common.installation.host_commands import find_executable
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.support.program import NotInstalled
+from tests.support.self_signed import write_certificate
 from tests.unit.server.services.harness import FixedClock
 
 MODULES = "/usr/lib/apache2/modules/mod_{}.so"
@@ -76,6 +77,9 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
     assert not plan(haproxy, ["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
     assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
+    config.write_text('crt-store web\n  load crt a.pem\nfrontend web\n  bind :443 ssl crt "@web/a.pem"\n')
+    with pytest.raises(WebServerRefused, match="crt-store"):
+        plan(haproxy, ["www.example.com"], [str(old)])
     config.write_text("backend a\n  server a 127.0.0.1:1\n")
     with pytest.raises(WebServerRefused, match="no `bind`"):
         plan(haproxy, ["www.example.com"], [str(old)])
@@ -133,8 +137,9 @@ def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_fil
     config.write_text("www.example.com {\n\tfile_server\n}\nshop.example.com {\n\tfile_server\n}\n")
     assert applied(plan(caddy, ["*.example.com"], files)).count("+\ttls") == 2
     config.write_text("www.example.com, example.com {\n\tfile_server\n}\n")
-    with pytest.raises(WebServerRefused, match=r"together with example\.com, which this certificate lacks"):
-        plan(caddy, ["*.example.com"], files)
+    assert "together with example.com" in plan(caddy, ["*.example.com"], files).left_out["www.example.com"]
+    config.write_text("www.example.com {\n\ttls a b {\n\t\tclient_auth {\n\t\t}\n\t}\n}\n")
+    assert "has options" in plan(caddy, ["www.example.com"], files).left_out["www.example.com"]
 
 
 @pytest.mark.parametrize("control_program", ["apachectl", "httpd"])
@@ -165,6 +170,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     monkeypatch.setattr(apache, "_DEBIAN_SERVER_ROOT", tmp_path)
     before = site.read_text()
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
+    write_certificate(Path(others[0]), "RSA", ["placeholder"])
     first = plan(apache, ["www.example.com"], files)
     assert (first.check, first.module) == ("127.0.0.1:443", "")
     applied(first)
@@ -177,6 +183,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     assert files[0] not in site.read_text()
     site.write_text(site.read_text().replace("*:443>", "[::1]:8443 *:8443>"))  # behind another program
     assert plan(apache, ["www.example.com"], files).check == "127.0.0.1:8443"
+    site.write_text(site.read_text() + "<VirtualHost 127.0.0.9:80>\n</VirtualHost>\n")
     applied(plan(apache, ["*.a.test"], files))
     run([control_program, "-t"])
     assert "\tServerName wildcard.a.test\n\tServerAlias *.a.test\n" in site.read_text()
@@ -189,12 +196,17 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
         )
     )
     assert applied(plan(apache, ["*.a.test"], files)).count(f"+\tSSLCertificateFile {files[0]}") == 2
-    with pytest.raises(WebServerRefused, match=r"together with \*\.a\.test, which this certificate lacks"):
-        plan(apache, ["wildcard.a.test"], others)
+    assert "together with *.a.test" in plan(apache, ["wildcard.a.test"], others).left_out["wildcard.a.test"]
     site.write_text("<VirtualHost *:80>\n\tServerName a.test\n\tRewriteRule ^ https://a.test\n</VirtualHost>\n")
     config.write_text(config.read_text() + f"LoadModule rewrite_module {MODULES.format('rewrite')}\n")
-    with pytest.raises(WebServerRefused, match="more than redirect"):
-        plan(apache, ["a.test"], files)
+    assert "redirects to HTTPS" in plan(apache, ["a.test"], files).left_out["a.test"]
+    site.write_text(site.read_text().replace("RewriteRule ^", "RewriteRule ^/docs"))
+    assert "+<VirtualHost *:443>" in applied(plan(apache, ["a.test"], files))
+    # The default site inherits the server's name, and would hide a copy.
+    default = f"<VirtualHost _default_:443>\nSSLEngine on\nSSLCertificateFile {others[0]}\n</VirtualHost>\n"
+    site.write_text(f"{default}<VirtualHost *:80>\nServerName a\n</VirtualHost>\n")
+    applied(plan(apache, ["a"], files))
+    assert (site.read_text().count(":443"), others[0] in site.read_text()) == (1, False)
 
 
 @pytest.mark.parametrize("service", ["apache2", "httpd"])
@@ -210,7 +222,7 @@ def test_a_service_is_reloaded_by_the_name_that_the_system_has_for_it(
     ran = list[str]()
     monkeypatch.setattr(change, "run_host_command", lambda command: ran.append(" ".join(command)))
     # Also to undo a set-up after which it does not start.
-    apache.WEB_SERVER.apply_config_change(WebServerConfigChange(edits=[], check=""))
+    apache.WEB_SERVER.test_and_reload()
     assert ran[-1] == f"systemctl try-reload-or-restart {service}"
 
 
@@ -221,7 +233,7 @@ def test_nginx_accepts_sites_beside_one_with_options_of_its_own_for_the_port(
     (files, others, third) = (list(map(str, pem(tmp_path, name))) for name in ("www.a.test", "shop.a.test", "b.test"))
     site, config = tmp_path / "site.conf", tmp_path / "nginx.conf"
     site.write_text(
-        "server { listen 80 default_server; listen 127.0.0.1:80; root /tmp; location / { return 204; } }\n"
+        "server { listen 80 default_server; root /tmp; location / { return 204; } }\n"
         f"server {{ listen 443 ssl backlog=64; server_name b.test; ssl_certificate {third[0]};\n"
         f"ssl_certificate_key {third[1]}; }}\n"
     )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.cli.setup_host import SetupFlags
+from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.common.cli.goflags import format_flag_value

@@ -1,0 +1,52 @@
+"""The flags of `acme-manager-client setup`."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.agent.setup.agent_files import CERT_FLAG, KEY_FLAG
+from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
+from acme_manager.common.config.flag_types import flag
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class SetupFlags:
+    """The flags of `setup`."""
+
+    server: str = flag("server", "", "URL of the ACME Manager server, such as https://HOST:8989.")
+    pinned_key: str = flag(
+        "pinned-key", "", "The server's public key pin (sha256//…). Empty: verify the server with the system's CAs."
+    )
+    client_cert_file: str = flag(
+        CERT_FLAG,
+        "",
+        "PEM file with a TLS client certificate and its chain. Only needed if the ACME Manager server requires "
+        "mutual TLS. The agent also uses this certificate for all later connections.",
+    )
+    client_key_file: str = flag(KEY_FLAG, "", "PEM file with the private key of the TLS client certificate.")
+    web_server: str = flag(
+        "web-server",
+        "",
+        f"Web server to configure: {', '.join(WEB_SERVERS)}, or {NO_WEB_SERVER}. Empty: detected automatically.",
+    )
+    replace: bool = flag(
+        "replace", False, "Give a wildcard certificate also to the sites that have a certificate for their exact name."
+    )
+    yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
+    retry: bool = flag(
+        "retry", False, "Repeat the most recent setup if it failed or left out a name. Needs no enrollment token."
+    )
+    force: bool = flag("force", False, "With -undo: go back even to a certificate that clients reject.")
+    undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
+    undo_all: bool = flag("all", False, "With -undo: undo every setup on this host, to retire the host.")
+    dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
+    reload: str = flag(
+        "reload",
+        "",
+        "Only reload this web server, unless a user other than root can write its program or configuration. setup "
+        "uses this as the reload hook on hosts without systemd.",
+        common=False,
+    )
+    root: str = flag(
+        "root", "/", "Write the agent's files below this directory instead of /, for testing.", common=False
+    )

@@ -1,0 +1,81 @@
+"""States for each name whether the web server serves the new certificate, and what the user still has to do."""
+
+from __future__ import annotations
+
+import enum
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from acme_manager.agent.setup.plan import HostSetupPlan
+from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+
+NO_SITE_REASON = "the name has no site of its own, either with TLS or on port 80"
+
+
+class NameStatus(enum.StrEnum):
+    """The result for a name, as the install command prints it."""
+
+    SERVED = "served"
+    KEPT = "keeps its certificate"
+    NOT_VERIFIED = "not verified"
+    NOT_SERVED = "not served"
+
+
+class NameResult(msgspec.Struct, frozen=True):
+    """The result for a name. `details` continues the sentence that `status` begins."""
+
+    name: str
+    status: NameStatus
+    details: str
+
+    def __str__(self) -> str:
+        return f"  {self.name}: {self.status}{self.details}"
+
+
+def list_name_results(plan: HostSetupPlan, confirmed: Collection[NameOutcome]) -> Sequence[NameResult]:
+    """Return the results for the certificate's names, and for the configured names that its wildcards cover.
+
+    `confirmed` has the places at which a client has received the certificate.
+    """
+    if plan.server is None:
+        return []
+    new = plan.certificate
+    outcomes_by_name = defaultdict(list)
+    for outcome in plan.change.outcomes:
+        if new.match(outcome.name):
+            outcomes_by_name[outcome.name].append(outcome)
+    names = dict.fromkeys([*new.names, *plan.change.left_out])
+    names |= dict.fromkeys(name for name, outcomes in outcomes_by_name.items() if outcomes[0].is_configured)
+    wildcards_in_use = {get_covering_wildcard(name) for name in names if "*" not in name}
+    results = []
+    for name in names:
+        result = _judge_name(name, outcomes_by_name[name], plan, plan.server.kind.name, confirmed)
+        has_site = name in plan.change.left_out or any(outcome.is_configured for outcome in outcomes_by_name[name])
+        if has_site or name not in wildcards_in_use or result.status is NameStatus.SERVED:
+            results.append(result)
+    return results
+
+
+def _judge_name(
+    name: str, outcomes: Sequence[NameOutcome], plan: HostSetupPlan, server: str, confirmed: Collection[NameOutcome]
+) -> NameResult:
+    new = plan.certificate
+    next_step = f"Add the lines above to a TLS site for this name, and reload {server}."
+    if name in plan.change.left_out:
+        return NameResult(name, NameStatus.NOT_SERVED, f": {plan.change.left_out[name]}. {next_step}")
+    outcomes = [outcome for outcome in outcomes if outcome.has_tls and outcome.has_own_site] or outcomes
+    for outcome in outcomes:
+        exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
+        if exact_file:
+            return NameResult(name, NameStatus.KEPT, f" {exact_file}. {REPLACE_ADVICE}.")
+    ports = sorted({outcome.address[1] for outcome in outcomes if outcome in confirmed})
+    if ports:
+        label = "port" if len(ports) == 1 else "ports"
+        return NameResult(name, NameStatus.SERVED, f" by {server} on {label} {', '.join(map(str, ports))}")
+    if any(outcome.gets_file(new.file) for outcome in outcomes):
+        details = ": the site is configured, but does not answer this host. Test the site from a client."
+        return NameResult(name, NameStatus.NOT_VERIFIED, details)
+    return NameResult(name, NameStatus.NOT_SERVED, f": {NO_SITE_REASON}. {next_step}")

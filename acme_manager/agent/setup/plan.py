@@ -1,0 +1,160 @@
+"""Plans what the install command changes in the files of the agent and of the web server."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.agent.new_host import WEB_SERVER_PROGRAMS, EnrolledEntry, HostEnrollment, list_running_config_files
+from acme_manager.agent.setup.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.transaction.addresses import require_ports_available
+from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes, get_key_algorithm
+from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
+from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.domain.hosts.service_snippets import NGINX
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+_DISPLACED_NOTICE = (
+    "{file} is no longer served by {server}. The agent keeps that file up to date for other services: if nothing "
+    "on this host needs the file, remove its entry from the agent's configuration. Delete that certificate on the "
+    "server only if no other host uses it."
+)
+_NO_HOOK_NOTICE = (
+    "The agent will not reload {server} after a renewal: set post_cmd_run for the certificate in {config}."
+)
+
+
+class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The changes that `setup` will make on this host. Without a web server, only the agent's files change.
+
+    The agent's configuration is `initial_config` until the web server is reconfigured, and `final_config` afterwards.
+    After a rollback it is `fallback_config`, with which the user can configure the web server manually. `notes` are
+    shown with the change.
+    """
+
+    entry: EnrolledEntry
+    certificate: NewCertificate
+    server: WebServerDriver | None = None
+    change: WebServerConfigChange = WebServerConfigChange(edits=())
+    initial_config: str
+    fallback_config: str
+    final_config: str
+    notes: Sequence[str] = ()
+
+    @property
+    def reloads_web_server(self) -> bool:
+        """Whether any site will use the certificate."""
+        return self.certificate.file in self.change.served_files
+
+
+def plan_host_setup(
+    server: WebServerDriver | None, enrollment: HostEnrollment, host: HostEnroller, *, replaces_exact: bool
+) -> HostSetupPlan:
+    """Inspect this host's files and plan the changes. Raises AcmeManagerError if the setup can't proceed."""
+    facts = server.kind if server else NGINX
+    places = host.places
+    enrolled = host.choose_entry(enrollment)
+    entry = {"install": enrolled.identity, **facts.more}
+    new = NewCertificate(
+        names=enrollment.names,
+        paths=places.get_web_server_certificate_paths(facts, entry),
+        algorithm=get_key_algorithm(enrollment.key_type),
+        managed_folder=places.get_certificate_dir(),
+        now=SystemClock().now(),
+        installed_files=enrolled.files,
+        replaces_exact=replaces_exact,
+    )
+    config = places.render_config_with_certificate(entry, facts.common)
+    plan = HostSetupPlan(
+        entry=enrolled,
+        certificate=new,
+        server=server,
+        initial_config=config,
+        fallback_config=config,
+        final_config=config,
+    )
+    if server is None:
+        return plan
+    if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
+        raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
+    try:
+        change = _plan_web_server_change(server, new)
+    except WebConfigUnreadable as error:  # the usual reload may not reach this web server
+        note = _NO_HOOK_NOTICE.format(server=facts.name, config=places.config)
+        return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
+    entry["post_cmd_run"] = _build_reload_hook(server)
+    fallback_config = places.render_config_with_certificate(entry, facts.common)
+    agent_verifies_sites = WEB_SERVER_PROGRAMS.issuperset(server.process_names) and places.is_verification_enabled()
+    if change.check and not agent_verifies_sites:
+        entry["check"] = change.check
+    displaced = enrolled.list_displaced_files(
+        (certificate.path for certificate in change.previous if certificate.managed), change.served_files
+    )
+    final_config = places.remove_deployment_check(
+        places.render_config_with_certificate(entry, facts.common), change.check, displaced
+    )
+    notes = [
+        *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
+        *format_key_algorithm_notes(change.previous, new.algorithm),
+        *(_DISPLACED_NOTICE.format(file=file, server=facts.name) for file in displaced),
+    ]
+    return replace(plan, change=change, fallback_config=fallback_config, final_config=final_config, notes=notes)
+
+
+def _plan_web_server_change(server: WebServerDriver, new: NewCertificate) -> WebServerConfigChange:
+    """Return the change, which may leave out all names. Raises WebConfigUnreadable and other AcmeManagerErrors."""
+    server.require_safe_to_run(())
+    _require_main_file_in_use(server)
+    try:
+        change = server.plan_change(new)
+        require_ports_available(server, change.outcomes)
+    except WebServerRefused as error:
+        return _leave_out_all_names(new, error)
+    exact_names = {
+        outcome.name for outcome in change.outcomes if outcome.find_overriding_file(new.read_certificate(new.file))
+    }
+    if exact_names and not change.left_out and new.file not in change.served_files:
+        raise Conflict(
+            "no site needs this certificate, because a certificate for the exact name takes precedence for "
+            f"{format_truncated_name_list(sorted(exact_names))}. {REPLACE_ADVICE}"
+        )
+    return change
+
+
+def _leave_out_all_names(new: NewCertificate, reason: AcmeManagerError) -> WebServerConfigChange:
+    return WebServerConfigChange(edits=(), left_out=dict.fromkeys(new.names, str(reason)))
+
+
+def _require_main_file_in_use(server: WebServerDriver) -> None:
+    """Raise WebConfigUnreadable if the web server runs, but no instance reads the files that would be edited."""
+    instances = list_running_config_files(server.process_names)
+    main_file = server.locate_main_file()
+    if instances and os.path.realpath(main_file) not in {
+        os.path.realpath(path) for paths in instances for path in paths
+    }:
+        raise WebConfigUnreadable(
+            f"{server.kind.name} runs with {instances[0][0]}, but the install command can only change {main_file}"
+        )
+
+
+def _build_reload_hook(server: WebServerDriver) -> str:
+    """Return the entry's `post_cmd_run`. Without systemd, each reload has to check who can write the program's files.
+
+    A signal is no substitute: Caddy, and HAProxy without a master process, can't reload certificates on a signal.
+    """
+    if SYSTEMD_RUNTIME_DIR.is_dir():
+        return shlex.join(server.build_reload_command())
+    agent_program = Path(find_executable(AGENT_SERVICE) or sys.argv[0]).absolute()  # cron has another PATH
+    return shlex.join([str(agent_program), "setup", f"-reload={get_web_server_name(server)}"])

@@ -1,0 +1,137 @@
+"""The transaction in which the install command and its undo change a web server."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import attrs
+import trio
+
+from acme_manager.agent.new_host import list_listening_addresses
+from acme_manager.agent.setup.transaction.comparison import ComparisonResult, SiteComparison
+from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.agent.setup.web_servers.apache_modules import (
+    disable_apache_modules,
+    has_apache_tls_site,
+    list_enabled_apache_modules,
+)
+from acme_manager.agent.setup.web_servers.change import (
+    RELOAD_IF_RUNNING,
+    WebServerConfigChange,
+    WebServerDriver,
+    read_text_losslessly,
+)
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
+from acme_manager.domain.certificates.client_validation import TrustStore
+
+
+class ChangeRolledBack(AcmeManagerError):
+    """A change has failed. The message has the cause, and says whether the previous state is back."""
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class WebServerTransaction:
+    """One change of a web server. `SiteComparison` explains `new_file` and `accepts_rejection`."""
+
+    server: WebServerDriver
+    change: WebServerConfigChange
+    trust: TrustStore
+    interruption: Interruption
+    new_file: Path | None = None
+    accepts_rejection: bool = False
+    unused_modules: Sequence[str] = ()  # of Apache, to disable unless a site uses TLS
+
+    def run(self) -> ComparisonResult:
+        """Make the change, and compare what clients get before and after.
+
+        Raises ChangeRolledBack after any loss, error or interruption, and other errors before anything has changed.
+        """
+        self.server.require_safe_to_run(self.change.edits)
+        listening = list_listening_addresses(self.server.process_names)
+        comparison = SiteComparison(
+            self.change.outcomes,
+            listening,
+            self.trust,
+            self.interruption,
+            new_file=self.new_file,
+            accepts_rejection=self.accepts_rejection,
+        )
+        trio.run(comparison.record_baseline)
+        for edit in self.change.edits:
+            if _read_file(edit.path) != edit.before:
+                raise Conflict(f"{edit.path} has changed since the plan was made, so the web server was not changed")
+        modules = list_enabled_apache_modules()
+        try:
+            self._apply()
+            result = trio.run(comparison.compare)
+            self._require_success(result, was_listening=bool(listening))
+        except BaseException as error:
+            self.interruption.ignore()
+            report = self._roll_back(comparison, modules, was_listening=bool(listening))
+            if isinstance(error, AcmeManagerError | OSError):
+                raise ChangeRolledBack(f"{error}\n{report}") from None
+            error.add_note(report)
+            raise
+        return result
+
+    def _apply(self) -> None:
+        for edit in self.change.edits:
+            _write_or_remove_file(edit.path, edit.after)
+        if self.change.module:
+            run_host_command(["a2enmod", "-q", self.change.module])
+        if self.unused_modules and not has_apache_tls_site():
+            disable_apache_modules(self.unused_modules)
+        self.server.test_and_reload()
+
+    def _require_success(self, result: ComparisonResult, *, was_listening: bool) -> None:
+        self.interruption.check()
+        name = self.server.kind.name
+        if was_listening and not self.server.is_running:
+            raise Conflict(f"{name} has exited after the reload: see its log")
+        if result.losses:
+            raise Conflict("\n  - ".join([f"the change to {name} has failed:", *result.losses]))
+
+    def _roll_back(self, comparison: SiteComparison, modules: set[str], *, was_listening: bool) -> str:
+        """Restore as much as possible, and return what the user needs to know about the result."""
+        name = self.server.kind.name
+        problems = []
+        for edit in self.change.edits:
+            try:
+                if _read_file(edit.path) != edit.before:
+                    _write_or_remove_file(edit.path, edit.before)
+            except OSError as error:
+                problems.append(f"{edit.path}: {error.strerror}")
+        if problems:
+            return "\n  - ".join(
+                [f"These files could not be restored. Revert the changes above, and reload {name}:", *problems]
+            )
+        try:
+            disable_apache_modules(list_enabled_apache_modules() - modules)
+            for module in sorted(modules - list_enabled_apache_modules()):
+                run_host_command(["a2enmod", "-q", module])
+            self.server.test_and_reload("reload-or-restart" if was_listening else RELOAD_IF_RUNNING)
+        except HostCommandFailed as error:
+            problems.append(str(error))
+        problems += trio.run(comparison.find_unrestored_sites)
+        restored = f"The previous configuration of {name} is restored"
+        if problems:
+            advice = "Check its log, and whether its files had earlier changes that were not loaded"
+            return "\n  - ".join([f"{restored}, but there are problems. {advice}:", *problems])
+        return f"{restored}, and its sites answer as before."
+
+
+def _read_file(path: Path) -> str:
+    return read_text_losslessly(path) if path.exists() else ""
+
+
+def _write_or_remove_file(path: Path, text: str) -> None:
+    if not text:
+        path.unlink(missing_ok=True)
+        return
+    is_new = not path.exists()
+    write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
+    if is_new:  # the web server may start as another user
+        path.chmod(0o644)

@@ -1,0 +1,52 @@
+"""Defers the signals that would end `setup`, so that no change is left half done."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from acme_manager.common.errors import AcmeManagerError
+
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class Interrupted(AcmeManagerError):
+    """The user or the system has asked `setup` to stop."""
+
+
+class Interruption:
+    """Remembers a signal until the next point at which the work can be rolled back."""
+
+    def __init__(self) -> None:
+        self._signal_name = ""
+
+    def record(self, number: int, _frame: object) -> None:
+        """Handle a signal."""
+        self._signal_name = signal.Signals(number).name
+
+    def check(self) -> None:
+        """Raise Interrupted if a signal has arrived."""
+        if self._signal_name:
+            raise Interrupted(f"the command was interrupted by {self._signal_name}")
+
+    def ignore(self) -> None:
+        """Ignore the signals from now on, also in child processes, which a terminal's signals reach too."""
+        for number in _SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+        self._signal_name = ""
+
+
+@contextmanager
+def defer_interruption() -> Iterator[Interruption]:
+    """Only record signals during the block. A signal that is ignored, as with `nohup`, stays ignored."""
+    interruption = Interruption()
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    try:
+        for number, handler in handlers.items():
+            if handler is not signal.SIG_IGN:
+                signal.signal(number, interruption.record)
+        yield interruption
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)

@@ -1,0 +1,177 @@
+"""Decides for each name which site gets a new certificate: the name's current TLS site, or its site on port 80."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from acme_manager.agent.setup.web_servers.change import WebServerRefused
+from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS
+from acme_manager.agent.setup.web_servers.sites import (
+    EditableSite,
+    SiteEdit,
+    SiteIndexer,
+    find_default_site,
+    group_by_address,
+)
+from acme_manager.agent.web_config.model import HTTPS_PORT
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
+
+
+class NamePlanner:
+    """Plans the edits for one certificate. A name whose edit would be a guess is left out."""
+
+    def __init__(self, sites: Sequence[EditableSite], new: NewCertificate, index_sites: SiteIndexer) -> None:
+        self._sites = sites
+        self._new = new
+        groups = group_by_address(sites)
+        tls_groups = {address: group for address, group in groups.items() if address in group[0].tls_addresses}
+        http_groups = {address: group for address, group in groups.items() if address not in tls_groups}
+        self._tls_finders = [index_sites(group) for group in tls_groups.values()]
+        self._http_finders = [index_sites(group) for group in http_groups.values()]
+        self._tls_defaults = {address: find_default_site(group, address) for address, group in tls_groups.items()}
+        self._https_defaults = {host: site for (host, port), site in self._tls_defaults.items() if port == HTTPS_PORT}
+        self._http_defaults = [find_default_site(group, address) for address, group in http_groups.items()]
+        self._tls_names = {name for site in sites if site.tls_addresses for name in site.names}
+        self._http_names = {name for site in sites if site.http_addresses for name in site.names}
+
+    def plan(self) -> tuple[Sequence[SiteEdit], Mapping[str, str]]:
+        """Return the edits in the order of the configuration, and the reason for each name that is left out."""
+        names_by_site = defaultdict(list)
+        left_out = {}
+        covered = sorted(filter(self._new.match, self._tls_names | self._http_names))
+        for name in dict.fromkeys([*self._new.names, *covered]):
+            try:
+                for site in dict.fromkeys(self._choose_sites(name)):
+                    names_by_site[site].append(name)
+            except WebServerRefused as refusal:
+                left_out[name] = str(refusal)
+        is_only_site = len(names_by_site) == 1 and not self._https_defaults
+        edits = []
+        for site in (site for site in self._sites if site in names_by_site):
+            names = names_by_site[site]
+            try:
+                edit = (
+                    self._change_certificate(site, names)
+                    if site.tls_addresses
+                    else self._add_tls(site, names, is_only_site=is_only_site)
+                )
+            except WebServerRefused as refusal:
+                left_out |= dict.fromkeys(names, str(refusal))
+                continue
+            if edit and site.obstacle and not edit.is_applied(self._new):
+                left_out |= dict.fromkeys(names, site.obstacle)
+            elif edit:
+                edits.append(edit)
+        return edits, left_out
+
+    def _choose_sites(self, name: str) -> Sequence[EditableSite]:
+        """Return the sites that need the certificate for a name. Raises WebServerRefused."""
+        if name in self._tls_names:
+            return [site for site in self._sites if site.tls_addresses and name in (*site.names, site.inherited_name)]
+        own_sites = [site for find_site in self._http_finders if (site := find_site(name))]
+        content_sites = [site for site in own_sites if not site.redirects_to_https]
+        matching = [site for find_site in self._tls_finders if (site := find_site(name))]
+        works_today = any(name == site.inherited_name or self._may_cover(site, name) for site in matching)
+        if matching and (works_today or not content_sites):
+            return matching
+        serving = [site for site in self._tls_defaults.values() if site.is_catch_all and self._may_cover(site, name)]
+        if content_sites:
+            # If an earlier setup has added TLS to the default site of port 80, an added name only falls through.
+            serving = [
+                site
+                for site in serving
+                if site in self._https_defaults.values()
+                and not (site.http_addresses and self._new.file in site.certificate_files)
+            ]
+            return serving or content_sites
+        if serving or self._has_site_below(name):
+            return serving
+        return self._choose_default_sites(name, own_sites)
+
+    def _choose_default_sites(self, name: str, redirects: Sequence[EditableSite]) -> Sequence[EditableSite]:
+        """Return the sites for a name that has no site with content. Raises WebServerRefused."""
+        defaults = self._https_defaults.values()
+        if not redirects and any(name in site.names for site in self._sites):
+            raise WebServerRefused("the name's site is not on port 80, and port 443 could make an internal site public")
+        catch_alls = [site for site in defaults if site.is_catch_all]
+        if catch_alls or any(site.certificate_files and self._may_cover(site, name) for site in defaults):
+            return catch_alls  # a name that works through another name's site keeps that content
+        if redirects:
+            raise WebServerRefused(
+                f"the site in {redirects[0].block.path} redirects to HTTPS, where the name has no site"
+            )
+        catch_alls = [site for site in self._http_defaults if site.is_catch_all and not site.redirects_to_https]
+        return catch_alls or [site for site in self._tls_defaults.values() if site.is_catch_all]
+
+    def _has_site_below(self, wildcard: str) -> bool:
+        """Return True if a site takes the new certificate for a name below a wildcard."""
+        return any(
+            get_covering_wildcard(name) == wildcard and self._new.takes_name(name, self._read_certificates(site))
+            for site in self._sites
+            for name in site.names
+            if site.tls_addresses or (site.http_addresses and name not in self._tls_names)
+        )
+
+    def _read_certificates(self, site: EditableSite) -> Sequence[SiteCertificate]:
+        return [self._new.read_certificate(file) for file in site.certificate_files if site.tls_addresses]
+
+    def _may_cover(self, site: EditableSite, name: str) -> bool:
+        """Return True unless the site's certificates are known, and lack the name."""
+        names = {name for certificate in self._read_certificates(site) for name in certificate.names}
+        return not names or is_name_covered(names, name)
+
+    def _list_unlisted_names(self, site: EditableSite) -> Sequence[str]:
+        """Return the names that work at a catch-all site through its certificates."""
+        certificates = self._read_certificates(site) if site.is_catch_all else ()
+        names = {name for certificate in certificates if certificate.is_usable for name in certificate.names}
+        names.update(name for certificate in certificates for name in self._http_names if certificate.match(name))
+        return sorted(names - self._tls_names)
+
+    def _change_certificate(self, site: EditableSite, names: Sequence[str]) -> SiteEdit | None:
+        """Return the edit of a TLS site, or of a copy if other names need the old files. Raises WebServerRefused."""
+        new = self._new
+        existing = self._read_certificates(site)
+        names = [name for name in names if new.takes_name(name, existing)]
+        if not names:
+            return None
+        previous = new.mark_retained_certificates(site.certificate_files, names)
+        in_place = SiteEdit(site=site, site_names=site.names, previous=previous)
+        remaining = [name for name in site.names if name not in names]
+        working = [name for name in remaining if self._may_cover(site, name) or set(name) & set("*?~")]
+        unlisted = [name for name in self._list_unlisted_names(site) if not new.takes_name(name, existing)]
+        has_unknown_names = (
+            site.is_catch_all and not site.names and not all(certificate.names for certificate in existing)
+        )
+        if in_place.is_applied(new) or not (working or unlisted or has_unknown_names):
+            return in_place
+        claimed = [name for name in names if name in site.names]
+        uncovered = sorted(name for name in working if not new.match(name))
+        overrides_wildcard = all(NameMatch.NONE < find_best_match(existing, name) < new.match(name) for name in claimed)
+        if (
+            uncovered and not overrides_wildcard
+        ):  # the other names would be left with a certificate that is being retired
+            raise WebServerRefused(
+                f"one site serves {claimed[0]} together with {', '.join(uncovered)}, which this certificate lacks: add "
+                f"those names to the certificate, or move them to a separate site in {site.block.path}"
+            )
+        kept = filter(new.match, unlisted)  # a wildcard in the copy would take these names
+        return SiteEdit(site=site, site_names=[*remaining, *kept], copy_names=names, previous=previous)
+
+    def _add_tls(self, site: EditableSite, names: Sequence[str], *, is_only_site: bool) -> SiteEdit:
+        """Return the edit for a site on port 80. Raises WebServerRefused."""
+        for name in (name for name in site.names if name not in names):
+            is_caught = any(
+                default.is_catch_all and self._may_cover(default, name) for default in self._https_defaults.values()
+            )
+            if is_caught or any(find_site(name) for find_site in self._tls_finders):
+                raise WebServerRefused(
+                    f"the site in {site.block.path} also has the name {name}, which another site serves over HTTPS"
+                )
+        new_hosts = {host for host, _ in site.http_addresses} - self._https_defaults.keys() - ANY_HOSTS
+        if new_hosts and not ANY_HOSTS.isdisjoint(self._https_defaults):
+            raise WebServerRefused(f"a TLS site for only the address {min(new_hosts)} would hide the other sites there")
+        # Beside other TLS sites, a site that doesn't list the names would not get their connections.
+        added_names = names if site.is_catch_all and not is_only_site else []
+        return SiteEdit(site=site, site_names=list(dict.fromkeys([*site.names, *added_names])))

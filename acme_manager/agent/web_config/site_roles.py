@@ -1,0 +1,73 @@
+"""Recognizes the sites that have no content of their own, and the files that another program generates."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+
+from acme_manager.agent.web_config.model import Directive, list_arguments
+
+_HTTPS_HOST = re.compile(r"https://(?:([\w.-]+)|[$%]\{?(?:host|http_host|server_name)\b)", re.IGNORECASE)
+_ANY_PATH = re.compile(r"\^?/?\??(?:\(?/?\.[*?]?\)?\$?)?")
+_SCHEME_CONDITION = re.compile(r"https|scheme|port\}", re.IGNORECASE)
+_LEADING_COMMENTS = re.compile(r"(?:\s*+#.*)*")
+_GENERATED_NOTICE = re.compile(
+    r"do ?n[o']t (?:\w+ )?(?:edit|modify)|auto(?:matically |-)?generated|generated automatically"
+    r"|will be (?:lost|overwritten)|ansible managed|managed by (?:ansible|chef|puppet|salt)",
+    re.IGNORECASE,
+)
+
+
+def is_generated_file(text: str) -> bool:
+    """Return True if the comments at the start of a file say that a program overwrites the file."""
+    header = _LEADING_COMMENTS.match(text)
+    return bool(header and _GENERATED_NOTICE.search(header[0]))
+
+
+def is_nginx_https_redirect(server: Directive, names: Collection[str]) -> bool:
+    """Return True if a `server` block redirects to its own names over HTTPS, whatever the request's scheme is."""
+    for directive in _list_root_directives(server):
+        match directive.words:
+            case ["return", *_, target] if _leads_to_own_name(target, names):
+                return True
+            case ["rewrite", path, target, *_] if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
+                return True
+            case ["if", "($host", *_]:  # as certbot writes redirects
+                if any(_leads_to_own_name(word, ()) for word in list_arguments(directive.children, "return")):
+                    return True
+    return False
+
+
+def is_nginx_dead_end(server: Directive) -> bool:
+    """Return True if a `server` block rejects every request, as with `return 444`."""
+    has_one_location = sum(directive.name == "location" for directive in server.children) == 1
+    directives = _list_root_directives(server) if has_one_location else server.children
+    return any(status.startswith("4") for status in list_arguments(directives, "return")[:1])
+
+
+def is_apache_https_redirect(block: Directive, names: Collection[str]) -> bool:
+    """Return True if a virtual host redirects to its own names over HTTPS, whatever the request's scheme is."""
+    conditions = ""
+    for directive in block.children:
+        match [directive.name, *directive.words[1:]]:
+            case ["rewritecond", variable, *_]:
+                conditions += variable
+            case ["rewriterule", path, target, *_]:
+                applies_with_tls = _ANY_PATH.fullmatch(path) and not _SCHEME_CONDITION.search(conditions)
+                if applies_with_tls and _leads_to_own_name(target, () if conditions else names):
+                    return True
+                conditions = ""
+            case ["redirect" | "redirectmatch" | "redirectpermanent", *_, path, target]:
+                if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
+                    return True
+    return False
+
+
+def _list_root_directives(server: Directive) -> Sequence[Directive]:
+    locations = [directive for directive in server.children if list(directive.words) == ["location", "/"]]
+    return [directive for block in (server, *locations) for directive in block.children]
+
+
+def _leads_to_own_name(target: str, names: Collection[str]) -> bool:
+    host = _HTTPS_HOST.match(target)
+    return host is not None and (host[1] is None or host[1].lower() in names)
