@@ -4,6 +4,7 @@
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 venv=$root/.venv
 unpacked=$venv/programs
+ansible_collections=usr/lib/python3/dist-packages/ansible_collections
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:$unpacked/bin
 # Container images often set this variable, which makes each of our many processes recompile all modules.
 unset PYTHONDONTWRITEBYTECODE
@@ -58,14 +59,23 @@ unpack_programs() { # program...
     fi
 }
 
-# Unpack packages and their missing libraries. This needs no root and leaves the apt and dpkg databases unchanged.
-unpack() { # package...
-    local apt file libraries
-    printf 'unpacking %s into %s\n' "$*" "$unpacked" >&2
-    mkdir -p "$unpacked"/{bin,apt/lists/partial,apt/archives/partial}
-    apt=(apt-get -qq -o "Dir::State::lists=$unpacked/apt/lists" -o "Dir::Cache=$unpacked/apt" -o Debug::NoLocking=1)
+# Download packages and their missing dependencies into the folder's `archives`.
+# This needs no root and leaves the apt and dpkg databases unchanged.
+download_packages() { # folder package...
+    local folder=$1 apt
+    shift
+    mkdir -p "$folder"/{lists,archives}/partial
+    apt=(apt-get -qq -o "Dir::State::lists=$folder/lists" -o "Dir::Cache=$folder" -o Debug::NoLocking=1)
     "${apt[@]}" update >&2
     "${apt[@]}" install --download-only --reinstall --yes --no-install-recommends "$@" >&2
+}
+
+# Unpack packages and their missing libraries.
+unpack() { # package...
+    local file libraries
+    printf 'unpacking %s into %s\n' "$*" "$unpacked" >&2
+    mkdir -p "$unpacked/bin"
+    download_packages "$unpacked/apt" "$@"
     for file in "$unpacked"/apt/archives/*.deb; do
         # Move a package's /bin to the other programs, because our /bin holds the wrapper scripts below.
         dpkg-deb --fsys-tarfile "$file" | tar --extract --directory="$unpacked" --transform='s,^\./\(s\?bin/.\),./usr/\1,'
@@ -77,6 +87,29 @@ unpack() { # package...
         printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "${libraries%:}" "$file" >"$unpacked/bin/${file##*/}"
         chmod +x "$unpacked/bin/${file##*/}"
     done
+}
+
+# Unpack the collection for ACME from Debian's ansible, whose other collections have 16,000 files.
+unpack_ansible_collection() {
+    local collection=$ansible_collections/community/crypto downloads=$unpacked/apt-ansible
+    if [[ ! -d /$collection && ! -d $unpacked/$collection ]] &&
+        command -v ansible-playbook >/dev/null && command -v apt-get >/dev/null; then
+        printf 'unpacking community.crypto into %s\n' "$unpacked" >&2
+        download_packages "$downloads" ansible
+        dpkg-deb --fsys-tarfile "$downloads"/archives/ansible_*.deb | tar --extract --directory="$unpacked" "./$collection"
+        rm -r "$downloads"
+    fi
+}
+
+# Install the packages of tests/checkers into .venv, unless they are up to date or npm is missing.
+install_npm_packages() {
+    local manifests=$root/tests/checkers stamp=$venv/checkers/node_modules/.installed
+    if command -v npm >/dev/null && ! cmp -s "$manifests/package-lock.json" "$stamp"; then
+        mkdir -p "$venv/checkers"
+        cp "$manifests"/package*.json "$venv/checkers"
+        npm ci --prefix "$venv/checkers" --ignore-scripts --no-audit --no-fund --silent >&2
+        cp "$manifests/package-lock.json" "$stamp"
+    fi
 }
 
 # Install packages from conda-forge into a folder, unless the folder has them from an earlier call. Extends PATH.
