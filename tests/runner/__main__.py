@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.runner import precompiler
 from tests.runner.controller import Controller
 from tests.runner.groups import SELECTIONS
 from tests.runner.results import Results
@@ -28,7 +29,7 @@ def main() -> int:
     controller = Controller(selection.groups, results)
     print("Collecting tests", flush=True)
     selection_options = (f"--override-ini=testpaths={' '.join(selection.folders)}", "-m", selection.markers)
-    status = pytest.main([*_QUIET_OPTIONS, *selection_options, *pytest_arguments], plugins=[controller])
+    status = pytest.main([*_QUIET_OPTIONS, *selection_options, *pytest_arguments], plugins=[controller, precompiler])
     if controller.is_worker:
         return status
 
