@@ -17,13 +17,12 @@ from typing import NamedTuple
 import trio
 
 from scripts.support.markdown_pages import Block, blocks
-from tests.support.preloaded_script import preloaded
+from tests.support.preloaded_script import preloaded_admin_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PROMPT = "$ "
 ANY_TEXT = "..."
 _PROGRAM_FOLDER = Path(sys.executable).parent
-_ADMIN_CLI_IMPORTS = "from acme_manager.admin_cli.main import root; list(root.commands.values())"
 
 
 class Step(NamedTuple):
@@ -145,7 +144,7 @@ def save_login(home: Path, variables: Mapping[str, str]) -> None:
 
 async def run_for_dev(folder: Path, variables: Mapping[str, str], pages: Iterable[str]) -> list[str]:
     """Run the blocks marked `dev`, each page in its own shell and folder. Returns the pages that have such blocks."""
-    with preloaded(folder, _PROGRAM_FOLDER / "acme-manager", _ADMIN_CLI_IMPORTS) as admin_cli:
+    with preloaded_admin_cli(folder) as admin_cli:
         path = os.pathsep.join([str(admin_cli.parent), str(_PROGRAM_FOLDER), os.environ["PATH"]])
         return await _run_pages(folder, {**variables, "PATH": path}, pages)
 

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tests.support.program import new_folder
@@ -50,6 +50,12 @@ def preloaded(folder: Path, script: Path, imports: str) -> Iterator[Path]:
     finally:
         process.kill()
         process.wait(_EXIT_TIMEOUT_SECONDS)
+
+
+def preloaded_admin_cli(folder: Path) -> AbstractContextManager[Path]:
+    """Preload `acme-manager` with all its commands."""
+    imports = "from acme_manager.admin_cli.main import root; list(root.commands.values())"
+    return preloaded(folder, Path(sys.executable).with_name("acme-manager"), imports)
 
 
 def main(number: str, script: str, imports: str) -> None:

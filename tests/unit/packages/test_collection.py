@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from config.ansible.plugins.module_utils import token_rights
 from scripts.generators.ansible_tables import read_role_options
 from scripts.packages import collection
 from scripts.support.markdown_pages import ROOT, blocks
+from tests.support.preloaded_script import preloaded_admin_cli
 from tests.support.program import find_program
 from tests.unit.admin_cli.cli import open_cli
 
@@ -40,7 +42,7 @@ def read_yaml(path: str) -> Any:
 
 
 def run_ansible(home: Path, program: str, *arguments: str | Path) -> str:
-    environ = {"HOME": str(home), "PATH": f"{os.environ['PATH']}:{sys.prefix}/bin", "LC_ALL": "C.UTF-8"}
+    environ = {"HOME": str(home), "PATH": f"{home}/bin:{os.environ['PATH']}:{sys.prefix}/bin", "LC_ALL": "C.UTF-8"}
     environ["ANSIBLE_REMOTE_TMP"] = str(home / "remote")
     command = [Path(find_program("ansible-playbook")).with_name(program), *arguments]
     process = subprocess.run(
@@ -51,12 +53,14 @@ def run_ansible(home: Path, program: str, *arguments: str | Path) -> str:
 
 
 @pytest.fixture(scope="module")
-def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A home directory in which the collection's archive is installed."""
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A home directory in which the collection's archive and `acme-manager` are installed."""
     folder = tmp_path_factory.mktemp("ansible")
     archive = collection.write_collection(ROOT, "1.2.0+3.gabcdef12", 0, folder)
     run_ansible(folder, "ansible-galaxy", "collection", "install", "--offline", archive)
-    return folder
+    with preloaded_admin_cli(folder) as admin_cli:
+        (folder / "bin").symlink_to(admin_cli.parent)
+        yield folder
 
 
 def test_example_and_all_task_files_pass_the_syntax_check(home: Path) -> None:
