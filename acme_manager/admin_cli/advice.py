@@ -67,6 +67,8 @@ _CSR_REFERENCES = (
     "On the certificate's page, choose Renew: get a CSR,",  # from older servers
 )
 _OTHER_REFERENCES = {
+    "from the copy's menu on the Deployments tab": "with 'acme-manager certificate download NAME --place PLACE'",
+    "select No longer used in the copy's menu": "run 'acme-manager certificate forget-copy NAME --place PLACE'",
     "Under Certificates > Discovered,": "List the certificates with 'acme-manager discovery list'. Then",
     "certificate on its page": "certificate on the certificate's page",
 }

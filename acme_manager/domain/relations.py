@@ -24,6 +24,7 @@ class Relation(enum.Enum):
     ENDPOINT_EXPECTS_CERTIFICATE = enum.auto()
     ENDPOINT_SERVES_CERTIFICATE = enum.auto()
     HOST_HAS_CERTIFICATE = enum.auto()
+    PERSON_HAS_CERTIFICATE = enum.auto()
     REQUEST_EDITS_CERTIFICATE = enum.auto()
     TOKEN_BOUND_TO_CERTIFICATE = enum.auto()
 

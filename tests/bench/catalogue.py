@@ -20,9 +20,11 @@ from acme_manager.domain.certificates.certificate import Certificate, encode_quo
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.server.services.catalogue.row import SORT_KEYS
 from acme_manager.server.services.catalogue.views import CatalogueQuery, correct_search_typos
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
@@ -77,7 +79,8 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     plans = RenewalPlanner(state, settings, clock)
     reports = make_host_registry(shared, clock)
     hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
-    catalogue = CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts))
+    downloads = DownloadedCopies(base, CertificateFetchLog(base), reports)
+    catalogue = CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts, downloads))
     state.loaded.set()
     chance = random.Random(1)
     rows = Rows()

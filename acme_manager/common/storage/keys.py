@@ -169,6 +169,7 @@ DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}", OnRestore.RE
 DELETION = RecordKind("deletions/{certificate}", OnRestore.REVERT)  # a deletion in progress, with revocation
 DISCLOSURE = RecordKind("disclosed/{certificate}", OnRestore.KEEP)  # marks a private key as disclosed
 ENDED_SESSION = RecordKind("ended-sessions/{until-digest}", OnRestore.REVERT)  # a web UI session that has logged out
+DOWNLOAD_PLACES = RecordKind("download-places/{shard}", OnRestore.REVERT)  # where people have installed keys
 ENDPOINT_RESULTS = RecordKind("endpoint-results/{shard}", OnRestore.REVERT)  # the last check of each endpoint
 ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored endpoints of an owner
 FENCE = RecordKind("fence", OnRestore.OMIT)  # the leader, its term, and the voters

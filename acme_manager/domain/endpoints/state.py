@@ -34,7 +34,8 @@ class EndpointEvidence(enum.Enum):
     """What its monitored endpoints show about the deployment of a managed certificate."""
 
     VERIFIED = enum.auto()  # every name has an endpoint, and all endpoints serve the current version
-    INSUFFICIENT = enum.auto()  # no endpoint exists, or an endpoint does not confirm the current version
+    NONE = enum.auto()  # no endpoint exists
+    INSUFFICIENT = enum.auto()  # an endpoint does not confirm the current version
     NAMES_MISSING = enum.auto()  # only some names have an endpoint
     NOT_CHECKED = enum.auto()  # an endpoint has no complete check, so the deployment is not verified
 

@@ -16,6 +16,7 @@ import msgspec
 from acme_manager.domain.alerts.runbook import build_runbook_link, render_advice
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
+from acme_manager.domain.deployments.assumed import ClientActivity, DownloadStatus
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import (
@@ -184,6 +185,7 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     outage_at: datetime | None = None  # when clients get the first error, if the condition lasts
     is_outage: bool = False  # clients get errors now, although the start is unknown
     needs_replacement: bool = False  # a person must replace an imported certificate early, for example after a leak
+    may_be_unused: bool = False  # nothing shows that the certificate is in use, so its expiry is no outage
 
     @property
     def urgency(self) -> int:
@@ -230,7 +232,9 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hosts_with_removed_names: Sequence[str] = ()  # the hosts with a site whose name the certificate no longer has
     removed_names: Sequence[str] = ()  # the names of such sites on the first of these hosts
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
-    endpoint_evidence: EndpointEvidence = EndpointEvidence.INSUFFICIENT
+    endpoint_evidence: EndpointEvidence = EndpointEvidence.NONE
+    downloads: Sequence[DownloadStatus] = ()
+    client_activity: ClientActivity | None = None  # set once an ACME client should renew
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
 
     @property
@@ -294,6 +298,21 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         has_evidence = self.endpoint_evidence is EndpointEvidence.VERIFIED or HostDeploymentStatus.CURRENT in self.hosts
         return has_evidence and not any(use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts)
 
+    @property
+    def is_observed(self) -> bool:
+        """Whether a host or a monitored endpoint has the certificate, or should have it."""
+        return bool(self.hosts) or self.endpoint_evidence is not EndpointEvidence.NONE
+
+    @property
+    def has_evidence_of_use(self) -> bool:
+        """Whether an ACME client's certificate is observed, or the client tries or can't try to renew it."""
+        return self.is_observed or self.attempt is not None or self.blocker is not None
+
+    @property
+    def may_be_unused(self) -> bool:
+        """Whether a working ACME client has stopped renewing the certificate. Clients never announce a removal."""
+        return self.client_activity is ClientActivity.MOVED_ON and not self.has_evidence_of_use
+
     def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""
         deadline = self.deployment_deadline
@@ -320,6 +339,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     def iter_transition_times(self) -> Iterator[datetime | None]:
         """Yield every time at which the condition can change although the inputs don't."""
         yield from (self.window_end, self.overdue_at, self.deployment_deadline, self.predecessor_expires_at)
+        for download in self.downloads:
+            yield download.until
         if self.validity is not None:
             yield from (self.validity.end, self.pause_warning_at)
         if self.plan is not None:

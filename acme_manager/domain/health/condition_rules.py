@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import LEADER_LOG_HINT
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.deployments.assumed import ClientActivity
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
@@ -142,6 +143,8 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
         underlying = replace(underlying, advice=underlying.advice or _RENEW_NOW_ADVICE, remedy=ConditionRemedy.RENEW)
     expired = describe_expiry(inputs)
     sentence = expired if is_unexplained else f"{expired} {underlying.sentence}"
+    if underlying.may_be_unused:
+        return replace(underlying, code=ConditionCode.EXPIRED, sentence=f"{expired} {_UNUSED_SENTENCE}")
     return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
 
 
@@ -352,6 +355,16 @@ def _check_renewal_waiting(inputs: ConditionInputs, now: datetime) -> Certificat
 def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     if inputs.overdue_at is None or now < inputs.overdue_at:
         return None
+    if inputs.may_be_unused:
+        return CertificateCondition(
+            code=ConditionCode.LATE,
+            severity=Severity.WARN,
+            sentence=_UNUSED_SENTENCE,
+            remedy=ConditionRemedy.HOSTS,
+            advice=load_runbook_entries()["unused by client"].advice,
+            runbook_key="unused by client",
+            may_be_unused=True,
+        )
     sentence = "The renewal window has passed, but the certificate has not been renewed."
     remedy = ConditionRemedy.RENEW
     advice = "Renew the certificate now. Then look for a failing worker on the Cluster page."
@@ -360,9 +373,10 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
         remedy = ConditionRemedy.HOSTS
         advice = load_runbook_entries()["client"].advice
     runbook_key = "client" if inputs.has_acme_client else "late"
+    is_uncertain = inputs.client_activity is ClientActivity.UNKNOWN and not inputs.has_evidence_of_use
     return CertificateCondition(
         code=ConditionCode.LATE,
-        severity=Severity.BAD,
+        severity=Severity.WARN if is_uncertain else Severity.BAD,
         sentence=sentence,
         remedy=remedy,
         advice=advice,
@@ -541,6 +555,13 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
         )
     if inputs.has_acme_client:  # agents report only the certificates that they manage
         return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
+    if inputs.downloads and not inputs.is_observed:
+        return CertificateCondition(
+            code=ConditionCode.UNSEEN,
+            severity=Severity.QUIET,
+            sentence=f"The certificate was downloaded, and no handshake confirms that it is served. {renewal_note}",
+            advice="To verify the deployment, monitor the address that serves the certificate.",
+        )
     sentence = f"No agent currently confirms that the certificate is being served. {renewal_note}"
     return CertificateCondition(
         code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=sentence, advice=_VERIFY_DEPLOYMENT_ADVICE
@@ -614,6 +635,10 @@ _NEW_KEY_AFTER_EXPOSURE = (
 )
 UNRENEWABLE_SENTENCE = "The certificate can't be renewed with the current settings."
 EXPIRED_SENTENCE = "The certificate has expired."
+_UNUSED_SENTENCE = (
+    "The ACME client has not renewed the certificate, but has ordered other certificates. The certificate may no "
+    "longer be in use."
+)
 _PAUSED_SENTENCE = "Automatic renewal is paused."
 _RENEW_NOW_ADVICE = "Renew the certificate now, or wait for the next automatic attempt."
 

@@ -13,6 +13,7 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.certificate_status import summarize_deployment
 from acme_manager.domain.health.condition import (
@@ -58,6 +59,7 @@ class ReasonCode(enum.StrEnum):
     RENEWAL_BLOCKED = "renewal_blocked"
     HOST_NOT_UPDATED = "host_not_updated"
     CHAIN_NOT_SERVED = "chain_not_served"
+    COPY_OUTDATED = "copy_outdated"
     DANE_MISMATCH = "dane_mismatch"
     EXPIRING = "expiring"
     CRL_NOT_UPDATED = "crl_not_updated"
@@ -70,6 +72,7 @@ REASON_LABELS: Mapping[str, str] = {
     ReasonCode.RENEWAL_BLOCKED.value: "Renewal blocked",
     ReasonCode.HOST_NOT_UPDATED.value: "Host not updated",
     ReasonCode.CHAIN_NOT_SERVED.value: "Chain not served",
+    ReasonCode.COPY_OUTDATED.value: CopyState.OUTDATED.value,
     ReasonCode.DANE_MISMATCH.value: "DANE mismatch",
     ReasonCode.EXPIRING.value: "Expires soon",
     ReasonCode.CRL_NOT_UPDATED.value: "CRL not updated",
@@ -108,8 +111,9 @@ def list_certificate_reasons(
     """Return the reasons that follow from all `conditions` of a certificate, and the first outage on its hosts."""
     expires_at = None if inputs.validity is None else inputs.validity.end
     reasons = []
+    outage_at = None if conditions[0].may_be_unused else expires_at
     if expires_at is not None and expires_at <= now:
-        reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=describe_expiry(inputs), outage_at=expires_at))
+        reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=describe_expiry(inputs), outage_at=outage_at))
     for condition in conditions:
         if not _affects_clients(condition, conditions):
             continue
@@ -119,7 +123,7 @@ def list_certificate_reasons(
             message=condition.sentence,
             advice=condition.advice,
             runbook_key=condition.runbook_key,
-            outage_at=expires_at if lasts_until_expiry else condition.outage_at,
+            outage_at=outage_at if lasts_until_expiry else condition.outage_at,
             is_outage=condition.is_outage,
             label=_get_deployment_label(inputs, now) if condition.code in HOST_CONDITION_CODES else "",
             is_critical=condition.severity is Severity.BAD,
@@ -136,7 +140,22 @@ def list_certificate_reasons(
         reasons.append(reason)
     if inputs.hosts_without_chain:
         reasons.append(_build_missing_chain_reason(inputs.hosts_without_chain))
+    if inputs.downloads:
+        reminded = (download for download in inputs.downloads if download.reminded_since)
+        worst_first = sorted(reminded, key=lambda download: list(CopyState).index(download.state))
+        reasons += dict.fromkeys(map(_build_download_reason, worst_first))
     return reasons if host_outage is None else [*reasons, host_outage]
+
+
+def _build_download_reason(download: DownloadStatus) -> HealthReason:
+    """Return a reason without the name of the place, because anonymous viewers may see reasons."""
+    return HealthReason(
+        code=ReasonCode.COPY_OUTDATED,
+        message=f"A downloaded copy has an earlier version, which {download.describe_version()}.",
+        advice=get_runbook_entry(download.runbook_key).advice,
+        runbook_key=download.runbook_key,
+        label=download.state.value,
+    )
 
 
 def _get_deployment_label(inputs: ConditionInputs, now: datetime) -> str:

@@ -5,10 +5,23 @@ from __future__ import annotations
 import msgspec
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
+from acme_manager.domain.endpoints.state import EndpointEvidence
+from acme_manager.domain.health.condition import (
+    HOST_CONDITION_CODES,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+)
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason
 from acme_manager.domain.health.reasons import REASON_LABELS
-from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.health.status_labels import (
+    DEPLOYING_LABEL,
+    ISSUED_TO_CLIENT_LABEL,
+    NOT_VERIFIED_LABEL,
+    get_condition_label,
+)
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 
 
 class Status(msgspec.Struct, frozen=True, gc=False):
@@ -37,12 +50,45 @@ def describe_health(health: Health) -> Status:
     return Status(level.severity, level.label, reason_label, reason.message)
 
 
-def describe_certificate(health: Health, condition: CertificateCondition) -> Status:
+def describe_certificate(health: Health, condition: CertificateCondition, unverified_label: str) -> Status:
     """Return a certificate's status. Without a risk, the reason is any work in progress, failed request or pause."""
-    is_routine = condition.severity in {Severity.GOOD, Severity.QUIET} and condition.code is not ConditionCode.PAUSED
-    if health.reasons or is_routine:
+    if health.reasons:
         return describe_health(health)
-    return Status(health.level.severity, health.level.label, get_condition_label(condition.code), condition.sentence)
+    label = unverified_label if health.level is HealthLevel.NOT_VERIFIED else health.level.label
+    is_routine = condition.severity in {Severity.GOOD, Severity.QUIET} and condition.code is not ConditionCode.PAUSED
+    if is_routine or condition.code is ConditionCode.ARRIVING:
+        return Status(health.level.severity, label)
+    return Status(health.level.severity, label, get_condition_label(condition.code), condition.sentence)
+
+
+def choose_unverified_label(inputs: ConditionInputs, condition: CertificateCondition) -> str:
+    """Return what is known about a certificate that has no problem, but is not verified everywhere."""
+    if inputs.hosts.keys() == {HostDeploymentStatus.INSTALLED}:
+        return "Installed"
+    if condition.code is ConditionCode.ARRIVING or inputs.endpoint_evidence is EndpointEvidence.INSUFFICIENT:
+        return DEPLOYING_LABEL
+    if inputs.endpoint_evidence is EndpointEvidence.NAMES_MISSING:
+        return "Partly monitored"
+    if inputs.is_observed:
+        return NOT_VERIFIED_LABEL
+    if inputs.has_acme_client:
+        return ISSUED_TO_CLIENT_LABEL
+    if inputs.downloads:
+        return CopyState.CURRENT.value
+    return "Imported" if inputs.is_renewed_manually else "Not deployed yet"
+
+
+def describe_download(download: DownloadStatus) -> Status:
+    """Return the status of a downloaded copy, which is never better than unverified, and never an outage."""
+    is_usable = download.state in {CopyState.CURRENT, CopyState.EARLIER}
+    return Status(Severity.QUIET if is_usable else Severity.WARN, download.state.value)
+
+
+def describe_client_copy(condition: CertificateCondition) -> Status:
+    """Return the status of an ACME client's copy, which is the current version of its certificate."""
+    if condition.severity.needs_attention and condition.code not in HOST_CONDITION_CODES:
+        return Status(condition.severity, get_condition_label(condition.code))
+    return Status(Severity.QUIET, ISSUED_TO_CLIENT_LABEL)
 
 
 def select_main_reason(health: Health) -> HealthReason:

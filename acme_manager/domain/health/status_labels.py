@@ -11,6 +11,7 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 DEPLOYED_LABEL = "Deployed"
 DEPLOYING_LABEL = "Deploying"
 NOT_DEPLOYED_LABEL = "Not deployed"
+ISSUED_TO_CLIENT_LABEL = "Issued to client"
 NOT_VERIFIED_LABEL = "Not verified"
 OUTDATED_ON_HOST_LABEL = "Outdated on host"
 EXPIRED_ON_HOST_LABEL = "Expired on host"

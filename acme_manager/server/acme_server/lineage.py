@@ -22,6 +22,7 @@ from acme_manager.common.errors import CertificateNotFound, EditConflict, Unavai
 from acme_manager.common.ports.clock import Clock
 from acme_manager.domain.audit.actions import DELETE_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import (
     AcmeClientOrderIdentity,
     find_record_renewed_by_order,
@@ -30,6 +31,7 @@ from acme_manager.domain.certificates.issued import (
 )
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id as id_of
 from acme_manager.domain.certificates.names import Identifier, collect_certificate_names
+from acme_manager.domain.deployments.downloads import LAPSE_PERIOD
 from acme_manager.domain.renewal.plan import compute_acme_client_due_time, get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
@@ -257,10 +259,10 @@ _log = structlog.get_logger(__name__)
 
 @attrs.frozen(eq=False, repr=False)
 class SupersededCertificateCleaner:
-    """Deletes certificates that their client has silently replaced with more names, as `certbot --expand` does.
+    """Deletes certificates that their client has dropped, or replaced with more names as `certbot --expand` does.
 
-    No client renews these certificates, so they would be reported as overdue, and finally as expired. The leader
-    deletes their records once their renewal is due. They can still be revoked until they expire.
+    No client renews these certificates, so they would be reported as expired forever. The leader deletes a replaced
+    certificate once its renewal is due. Such a certificate can still be revoked until it expires.
     """
 
     services: Services
@@ -294,6 +296,23 @@ class SupersededCertificateCleaner:
                     key=old.key,
                     now=new.key,
                 )
+
+    async def delete_lapsed_certificates(self) -> None:
+        """Delete the long-expired certificates that working clients have dropped. Raises the errors of deleting."""
+        now = self.services.clock.certainly_passed_time()
+        catalogue = self.services.catalogue.certificates
+        async for certificate in self.state.certificates.iter_records_cooperatively():
+            validity = get_validity_period(certificate) if certificate.renewer is Renewer.CLIENT else None
+            if validity is None or now < validity.end + LAPSE_PERIOD:
+                continue
+            if catalogue.evaluate_condition_at(certificate, now).may_be_unused:
+                detail = "expired, and no longer renewed by its ACME client"
+                with (
+                    suppress(CertificateNotFound, EditConflict),
+                    record_system_change(self.services.audit, DELETE_ACTION, certificate, detail),
+                ):
+                    deletion = self.services.certificates.deletion
+                    await deletion.delete(certificate.id, revoke=False, versions=(certificate.version,))
 
     def _is_renewal_due(self, certificate: Certificate) -> bool:
         now = self.services.clock.certainly_passed_time()

@@ -479,7 +479,7 @@ async def download_certificate(request: VerifiedAcmeRequest, id: str) -> Respons
     if order.status is AcmeOrderStatus.PROCESSING:
         raise Unavailable("this node does not have the order's certificate yet: try again")
     stored = await _load_certificate_of_order(order)
-    record_certificate_fetch(stored.certificate.id, by=f"ACME account {order.account}")
+    record_certificate_fetch(stored.certificate, by=f"ACME account {order.account}")
     chain = "".join(f"{part.strip()}\n" for part in (stored.cert, stored.ca_issuer) if part.strip())
     return Response(chain.encode(), content_type="application/pem-certificate-chain")
 

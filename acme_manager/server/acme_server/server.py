@@ -233,6 +233,7 @@ class AcmeServer:
         self.orders.remove_expired_orders()
         self.ca_metadata.forget_removed_issuers()
         await self.superseded_cleaner.delete_superseded_certificates()
+        await self.superseded_cleaner.delete_lapsed_certificates()
         await self.accounts.clean_up_accounts()
 
     @property

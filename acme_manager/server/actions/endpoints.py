@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.common.errors import CertificateNotFound, InvalidRequest, NotFound
 from acme_manager.common.portable.object_ids import shorten_id
@@ -13,7 +14,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
-from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.names import collect_certificate_names, normalize_for_search
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
 from acme_manager.domain.endpoints.status import EndpointStatus, split_monitorable_names
 from acme_manager.domain.limits.sizes import validate_field_sizes
@@ -23,6 +25,7 @@ from acme_manager.server.actions.access.owners import check_new_owner, require_d
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.audit.context import get_current_origin
 from acme_manager.server.services.endpoints.validation import (
     parse_endpoint,
     require_allowed_address,
@@ -75,7 +78,7 @@ def _build_search_text(status: EndpointStatus) -> str:
 def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[EndpointStatus]:
     """Return the visible endpoints of a managed certificate, the worst health first."""
     registry = current_services().endpoints.registry
-    statuses = () if viewer.public else registry.list_statuses_of_certificate(certificate_key)
+    statuses = () if viewer.public else registry.list_current_statuses_of_certificate(certificate_key)
     visible = (status for status in statuses if registry.is_accessible(status.endpoint, viewer.read_access))
     return sorted(visible, key=lambda status: status.sort_key)
 
@@ -119,6 +122,40 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     changes = describe_field_changes(before, _get_audit_fields(endpoint)) or "nothing"
     current_request().set_audit_detail(describe_save(changes, is_new=previous is None))
     return find_endpoint(viewer, endpoint.id), previous is None
+
+
+def build_endpoint_for_certificate(certificate: Certificate, address: str) -> MonitoredEndpoint:
+    """Return an endpoint that must serve a certificate, and requests one of its names. Raises InvalidRequest."""
+    endpoint = parse_endpoint(EndpointParams(owner=certificate.owner, address=address, certificate=certificate.key))
+    if is_name_covered(collect_certificate_names(certificate.domain, certificate.san), endpoint.host):
+        return endpoint
+    hosts, _ = split_monitorable_names(certificate)
+    if not hosts:
+        raise InvalidRequest("the certificate is not valid for this 'address': use a name that it covers", "address")
+    return replace(endpoint, server_name=hosts[0])
+
+
+async def ensure_monitored(viewer: Viewer, endpoint: MonitoredEndpoint) -> str:
+    """As a step of another audited request, add an endpoint unless it exists, and return its key.
+
+    An agent's endpoint for the same address counts. Raises the errors of `save_endpoint`.
+    """
+    services = current_services()
+    registry = services.endpoints.registry
+    for saved in registry.endpoints.records_of_owner(endpoint.owner):
+        if (saved.address, saved.requested_name) == (endpoint.address, endpoint.requested_name):
+            registry.require_access(saved, viewer.read_access)
+            return saved.key
+    _authorize_save(viewer, endpoint)
+    await services.endpoints.checker.require_allowed_name([endpoint])
+    await services.endpoints.store.save(endpoint.owner, [endpoint])
+    services.audit.record_action(
+        action="endpoint.change",
+        subject=build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title),
+        detail=describe_save(describe_field_changes(None, _get_audit_fields(endpoint)), is_new=True),
+        **get_current_origin().to_entry_fields(),
+    )
+    return endpoint.key
 
 
 def find_certificate(viewer: Viewer, certificate_key: str) -> Certificate:

@@ -28,6 +28,7 @@ from acme_manager.server.api import (
 from acme_manager.server.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens, users
 from acme_manager.server.api.certificates import (
     deleted,
+    deployments,
     imports,
     key_compromise,
     lifecycle,
@@ -51,6 +52,7 @@ API_BLUEPRINTS = (
     search.routes,
     lifecycle.routes,
     search_and_download.routes,
+    deployments.routes,
     deleted.routes,
     rename.routes,
     imports.routes,

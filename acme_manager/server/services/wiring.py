@@ -45,6 +45,7 @@ from acme_manager.server.services.collections.registry import ChangeCounts, Coll
 from acme_manager.server.services.collections.synchronizer import CollectionDeps
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.dane.wiring import make_tlsa_monitor
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.wiring import EndpointServices, build_endpoint_services
 from acme_manager.server.services.get_started import DismissedChecklistSteps
@@ -133,6 +134,7 @@ class Services:
     compliance: ComplianceReporter
     operations: BulkOperations
     key_compromise: KeyCompromiseActions
+    downloads: DownloadedCopies
     impact: ImpactAnalyzer
     certificate_moves: CertificateMoves
     imports: ImportServices
@@ -241,6 +243,7 @@ def make_services(
     context = deps.context
     activity = make_activity_services(deps)
     host_reports = build_host_reports(deps)
+    downloads = DownloadedCopies(deps, activity.fetches, host_reports)
     deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
     audit = make_audit_log(deps, acme_clients)
     certificate_audit = CertificateAudit(deps, audit)
@@ -301,7 +304,7 @@ def make_services(
     )
     impact = build_impact_analyzer(
         deps,
-        activity,
+        downloads,
         host_access,
         lifecycle.authorization,
         acme_clients,
@@ -314,7 +317,7 @@ def make_services(
     issuer_settings = IssuerSettingsStore(deps)
     leader = make_leader_services(deps, issuing, lifecycle, access, issuer_settings.apply_as_new_leader)
     host_indexes = build_host_indexes(deps, host_reports, renewal.plans)
-    catalogue = build_catalogue_services(deps, activity, renewal.plans, host_reports, host_indexes)
+    catalogue = build_catalogue_services(deps, activity, renewal.plans, host_reports, host_indexes, downloads)
     health = make_health_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
     )
@@ -407,6 +410,7 @@ def make_services(
             certificates=lifecycle.actions,
             leaked_keys=lifecycle.leaked_keys,
         ),
+        downloads=downloads,
         impact=impact,
         certificate_moves=moves,
         imports=build_import_services(deps, issuing, lifecycle.actions, impact),

@@ -31,7 +31,7 @@ from acme_manager.server.web.access import (
     users,
 )
 from acme_manager.server.web.audit import log
-from acme_manager.server.web.certificates import deleted, details, forms, imports, key_compromise, table
+from acme_manager.server.web.certificates import deleted, details, downloads, forms, imports, key_compromise, table
 from acme_manager.server.web.hosts import install_scripts, management
 from acme_manager.server.web.issuer_settings import dns_credentials
 from acme_manager.server.web.issuer_settings import issuers as issuer_setup
@@ -69,6 +69,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     install_scripts.routes,
     table.routes,
     details.routes,
+    downloads.routes,
     deleted.routes,
     forms.routes,
     imports.routes,

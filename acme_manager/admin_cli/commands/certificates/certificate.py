@@ -40,7 +40,7 @@ from acme_manager.admin_cli.output import (
     print_section,
 )
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_health, merge_status_columns, merge_status_fields
+from acme_manager.admin_cli.status import format_health, format_status, merge_status_columns, merge_status_fields
 from acme_manager.admin_cli.text import (
     format_command,
     format_count,
@@ -95,6 +95,13 @@ _DEPLOYMENT_COLUMNS: Columns = {
     "Served serial": "served_serial",
     "Served expires": lambda deployment: format_relative_time(deployment["served_expires_at"]),
     "Deploy by": _format_deployment_deadline,
+}
+_PLACE_COLUMNS: Columns = {
+    "Place": "place",
+    "Status": format_status,
+    "Expires": lambda place: format_relative_time(place["expires_at"]),
+    "Replaced by": "replaced_by",
+    "Evidence": lambda place: place["last_seen"] and f"{place['evidence']} {format_relative_time(place['last_seen'])}",
 }
 _VERSION_COLUMNS: Columns = {
     "Version": lambda version: version["version"] or "earlier",
@@ -200,7 +207,7 @@ def _print_failed_first_requests(session: Session, certificates: Sequence[JsonOb
 @certificate_argument
 @click.pass_obj
 def show_certificate(session: Session, /, **selection: Any) -> int:
-    """Show a certificate: its status, what each host serves, its orders and its versions.
+    """Show a certificate: its status, where it is deployed, its orders and its versions.
 
     If the certificate does not exist because its first order is running or has failed, the command shows that
     order, and the exit code is 4.
@@ -234,6 +241,8 @@ def print_deployments(subject: str, deployments: Sequence[JsonObject], get_name:
 def _print_details(details: JsonObject) -> None:
     _print_summary(details)
     print_deployments("Host", details["deployments"], lambda deployment: deployment["host"])
+    places = [place for place in details.get("places", ()) if place["kind"] != "host"]  # older servers lack the field
+    print_section("Places without an agent", places, _PLACE_COLUMNS)
     for attempt in details["attempts"][:1]:
         _print_attempt(attempt)
     print_section("Versions", details["versions"], _VERSION_COLUMNS)
@@ -315,6 +324,7 @@ def _print_attempt(attempt: JsonObject) -> None:
 for _command in (
     certificate_order.request_certificate,
     certificate_download.download_certificate,
+    certificate_download.forget_copy,
     certificate_order.update_certificate,
     certificate_rename.rename_certificate,
     certificate_order.renew_certificate,

@@ -18,7 +18,12 @@ from acme_manager.admin_cli.commands.certificates.key_files import (
     get_kind_rule,
     match_key_file,
 )
-from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.certificates.lookup import (
+    CertificateRef,
+    certificate_argument,
+    find_certificate,
+    format_certificate_command,
+)
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
@@ -42,7 +47,7 @@ _FILE_SUFFIXES = (".cer", ".cert", ".crt", ".der", ".jks", ".json", ".key", ".p7
     # Writes www.example.com.crt and www.example.com.key
     acme-manager certificate download www.example.com
     # A .pfx file for Windows, IIS or Java; asks for a password
-    acme-manager certificate download www.example.com -o www.pfx
+    acme-manager certificate download www.example.com -o www.pfx --place "IIS on web-1"
     acme-manager certificate download www.example.com --part leaf | openssl x509 -noout -text
     """,
 )
@@ -61,6 +66,10 @@ _FILE_SUFFIXES = (".cer", ".cert", ".crt", ".der", ".jks", ".json", ".key", ".p7
 )
 @click.option("--password-file", type=click.Path(readable=False), metavar="FILE", help="The password for pkcs12.")
 @click.option("--legacy", is_flag=True, help="Encrypt pkcs12 for Windows Server 2016 and older, and for old devices.")
+@click.option(
+    "--place", metavar="TEXT", help="Where you install the key. After each renewal, an alert names the place."
+)
+@click.option("--monitor", metavar="HOST:PORT", help="Check every hour that this address serves the current version.")
 @confirmation_options
 @click.pass_obj
 def download_certificate(
@@ -75,6 +84,7 @@ def download_certificate(
     part = part or _infer_part(Path(output or ""))
     if part != "pkcs12" and (password_file or legacy):
         raise InvalidInput("--password-file and --legacy need --part pkcs12")
+    use = _build_key_use(part, options["place"], options["monitor"])
     to_standard_output = output == STANDARD_STREAM or (output is None and part is not None)
     if to_standard_output and part is None:
         raise InvalidInput("two files can't be written to standard output", "Add --part to select one file.")
@@ -82,7 +92,7 @@ def download_certificate(
         raise InvalidInput("a PKCS#12 file is binary", "Add --output FILE, such as --output certificate.pfx.")
     reference = find_certificate(session.client, options["certificate"], options["owner"], options["issuer"])
     if part is None:
-        _save_pem_files(session, reference, Path(output or ""), yes=options["yes"])
+        _save_pem_files(session, reference, Path(output or ""), use, yes=options["yes"])
         return
     if to_standard_output:
         end_if_dry_run(session, f"Print the part '{part}' of {reference.label}")
@@ -92,9 +102,9 @@ def download_certificate(
     if part == "pkcs12":
         client = _choose_client_for_key(session, reference)
         password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
-        content = _fetch_pkcs12(client, reference, password, legacy=legacy)
+        content = _fetch_pkcs12(client, reference, password, use, legacy=legacy)
     elif part in _SECRET_PARTS:
-        key, fullchain = _fetch_key_and_chain(session, reference)
+        key, fullchain = _fetch_key_and_chain(session, reference, use)
         content = key if part == "key" else key.rstrip() + b"\n" + fullchain
     else:
         content = _fetch_public_part(session.client, reference, part)
@@ -103,18 +113,44 @@ def download_certificate(
         rule = build_download_rule(part, path, lambda: _fetch_public_part(session.client, reference, "leaf"), password)
         write_file(path, content, private=part in _SECRET_PARTS, rule=rule)
         session.print_result({"id": reference.id, "files": [output]}, f"Wrote {output}.")
-        _print_renewal_reminder(session)
+        _print_renewal_reminder(session, reference)
     elif session.json:
         print_json({"id": reference.id, part: content.decode()})
     else:
         print_or_save([content], STANDARD_STREAM)
 
 
+@command("forget-copy", examples='acme-manager certificate forget-copy www.example.com --place "IIS on web-1"')
+@certificate_argument
+@click.option("--place", required=True, metavar="TEXT", help="The place, as 'certificate show' lists it.")
+@click.pass_obj
+def forget_copy(session: Session, /, place: str, **selection: Any) -> None:
+    """Mark a downloaded copy as no longer used.
+
+    The copy gets no more reminders, until the next download for its place.
+    """
+    reference = find_certificate(session.client, **selection)
+    body = {**reference.body, "place": place}
+    session.client.request("POST", "/certificate/forget-copy", query={"owner": reference.owner}, body=body)
+    message = f"The copy '{place}' of {reference.label} gets no more reminders."
+    session.print_result({"id": reference.id, "place": place}, message)
+
+
+def _build_key_use(part: str | None, place: str | None, address: str | None) -> Mapping[str, str]:
+    """Return the request's fields that say where the key goes. Older servers refuse these fields, even if empty."""
+    use = {name: value for name, value in {"place": place, "address": address}.items() if value}
+    if use and part is not None and part not in _SECRET_PARTS:
+        raise InvalidInput("--place and --monitor need a download with the private key", "Remove --part.")
+    return use
+
+
 def _infer_part(output: Path) -> str | None:
     return "pkcs12" if output.suffix.lower() in _PKCS12_SUFFIXES and not output.is_dir() else None
 
 
-def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *, yes: bool) -> None:
+def _save_pem_files(
+    session: Session, reference: CertificateRef, folder: Path, use: Mapping[str, str], *, yes: bool
+) -> None:
     if not folder.is_dir() and (folder.exists() or folder.suffix.lower() in _FILE_SUFFIXES):
         raise InvalidInput(
             f"{folder} is not a folder",
@@ -126,7 +162,7 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
     part_by_path = {certificate_path: "fullchain", key_path: "key"}
     has_token = _has_token_of_owner(session, reference)
     refusal = "" if has_token else _explain_refusal_of_api_key(session.client, reference)
-    if has_token or refusal:
+    if (has_token or refusal) and not use:
         if refusal:
             key = b""
             fullchain = _fetch_public_part(session.client, reference, "fullchain")
@@ -139,7 +175,7 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
         _confirm_overwrite(session, part_by_path, yes=yes)
     else:  # a dry run or a declined question must not count as a download
         _confirm_overwrite(session, part_by_path, yes=yes)
-        key, fullchain = _fetch_pair_with_api_key(session.client, reference)
+        key, fullchain = _fetch_key_and_chain(session, reference, use)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -149,14 +185,14 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
         write_file(path, key if path == key_path else fullchain, private=path == key_path, rule=rule)
     names = list(map(str, part_by_path))
     session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
-    _print_renewal_reminder(session)
+    _print_renewal_reminder(session, reference)
 
 
-def _print_renewal_reminder(session: Session) -> None:
+def _print_renewal_reminder(session: Session, reference: CertificateRef) -> None:
     if can_prompt() and not session.json:  # a scheduled script needs no reminder
         print_note(
-            "Download new files after each renewal: 'acme-manager certificate show' has the date. To get an alert "
-            "if a device still serves the old copy, run: acme-manager endpoint add HOST:PORT"
+            "Download new files after each renewal. To see the copies for which an alert reminds you, run: "
+            + format_certificate_command("show", reference.id)
         )
 
 
@@ -211,9 +247,9 @@ def _fetch_pair_with_token(client: ApiClient, reference: CertificateRef) -> tupl
     return record.get("private_key", "").encode(), f"{record['cert'].rstrip()}\n{chain}".encode()
 
 
-def _fetch_pair_with_api_key(client: ApiClient, reference: CertificateRef) -> tuple[bytes, bytes]:
+def _fetch_combined_file(client: ApiClient, reference: CertificateRef, use: Mapping[str, str]) -> tuple[bytes, bytes]:
     """Return the key and the full chain, from one response."""
-    body = {**reference.body, "combined": True}
+    body = {**reference.body, **use, "combined": True}
     content = client.request("POST", "/certificates/key", query={"owner": reference.owner}, body=body).content
     key, first_line, rest = content.partition(b"-----BEGIN CERTIFICATE-----")
     return key, first_line + rest
@@ -223,10 +259,11 @@ def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) 
     return client.request("GET", "/certificates/download", query={**reference.query, "part": part}).content
 
 
-def _fetch_key_and_chain(session: Session, reference: CertificateRef) -> tuple[bytes, bytes]:
+def _fetch_key_and_chain(session: Session, reference: CertificateRef, use: Mapping[str, str]) -> tuple[bytes, bytes]:
     client = _choose_client_for_key(session, reference)
-    fetch_pair = _fetch_pair_with_api_key if client.is_admin else _fetch_pair_with_token
-    key, fullchain = fetch_pair(client, reference)
+    if client.is_admin or use:
+        return _fetch_combined_file(client, reference, use)
+    key, fullchain = _fetch_pair_with_token(client, reference)
     if not key:
         raise CliError(
             f"the server has no private key for {reference.label}", "The key is on the host that created the CSR."
@@ -234,6 +271,8 @@ def _fetch_key_and_chain(session: Session, reference: CertificateRef) -> tuple[b
     return key, fullchain
 
 
-def _fetch_pkcs12(client: ApiClient, reference: CertificateRef, password: str, *, legacy: bool) -> bytes:
-    body = {**reference.body, "password": password, "legacy": legacy}
+def _fetch_pkcs12(
+    client: ApiClient, reference: CertificateRef, password: str, use: Mapping[str, str], *, legacy: bool
+) -> bytes:
+    body = {**reference.body, **use, "password": password, "legacy": legacy}
     return client.request("POST", "/certificates/pkcs12", query={"owner": reference.owner}, body=body).content

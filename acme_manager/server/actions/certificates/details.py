@@ -21,7 +21,6 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
-    StoredCertificate,
     certificate_from_json,
 )
 from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle
@@ -106,20 +105,14 @@ async def read_chain_and_versions(certificate_id: CertificateId) -> StoredChainA
     return StoredChainAndVersions(chain=chain, warnings=warnings, versions=versions or (), read_error="; ".join(errors))
 
 
-async def fetch_certificate_for_download(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:
-    """Read a certificate from storage, and record the download. Raises CertificateNotFound, StorageUnavailable."""
-    stored = await current_services().certificates.actions.get(certificate_id, viewer.read_access)
-    record_certificate_fetch(stored.certificate.id, by=viewer.actor)
-    return stored
-
-
 async def download_pem_part(viewer: Viewer, certificate_id: CertificateId, part: str) -> Response:
     """Return the certificate, its chain, or both as PEM. Raises InvalidRequest, and as `Viewer.require_scope` does."""
     if part not in _PEM_DOWNLOADS:
         raise InvalidRequest(f"'part' must be one of {', '.join(_PEM_DOWNLOADS)}", "part")
     extension, extract = _PEM_DOWNLOADS[part]
     viewer.require_scope(Scope.READ, certificate_id.owner, certificate_id.key)
-    stored = await fetch_certificate_for_download(viewer, certificate_id)
+    stored = await current_services().certificates.actions.get(certificate_id, viewer.read_access)
+    record_certificate_fetch(stored.certificate, by=viewer.actor)
     try:
         content = extract(PemBundle.from_stored_certificate(stored).fullchain)
     except ValueError as error:

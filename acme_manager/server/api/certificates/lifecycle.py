@@ -534,7 +534,8 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
         CertificateId(owner, issuer, domain, name), viewer.read_access
     )
     stored = await _authorize_private_key(stored, viewer)
-    record_certificate_fetch(stored.certificate.id, by=current_request().actor)
+    has_key = bool(stored.private_key) and current_request().method != "HEAD"
+    record_certificate_fetch(stored.certificate, by=current_request().actor, has_key=has_key)
     return _build_json_response(stored, 200)
 
 

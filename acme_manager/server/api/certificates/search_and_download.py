@@ -32,9 +32,11 @@ from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
+from acme_manager.server.actions.certificates.deployments import query_deployments
 from acme_manager.server.actions.certificates.details import download_pem_part, read_chain_and_versions
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery, RenewalPlanResponse
 from acme_manager.server.actions.certificates.private_keys import (
+    KeyUse,
     download_as_pkcs12,
     download_key_as_pem,
     explain_unavailable_key,
@@ -55,6 +57,7 @@ from acme_manager.server.actions.schemas import (
     build_health_response,
     format_optional_time,
 )
+from acme_manager.server.api.certificates.deployments import PlaceResponse, build_place_response
 from acme_manager.server.api.certificates.ownership import (
     OwnerQuery,
     authorize_and_set_request_owner,
@@ -201,6 +204,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     """A certificate with its history and deployments, but without its private key.
 
     - `settings`: the stored record, as in `/api/v1/certificate/metadata`.
+    - `places`: the first 1,000 hosts, endpoints, ACME clients and downloads that have a copy, problems first.
     - `deployments`: the first 1,000 hosts, the worst state first. `/api/v1/hosts?certificate=ID` lists all hosts.
     - `verified_hosts`: how many of the `online_hosts` serve the current version with its chain.
     - `tlsa`: the result of the DANE check for each name that has TLSA records.
@@ -210,6 +214,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
 
     settings: Certificate
     renewal: RenewalPlanResponse
+    places: list[PlaceResponse]
     deployments: list[DeploymentResponse]
     verified_hosts: int
     online_hosts: int
@@ -229,10 +234,20 @@ class CertificateFileQuery(CertificateLookupQuery, frozen=True, kw_only=True):
 
 
 @attrs.frozen(kw_only=True)
-class Pkcs12Params(RenewParams):
+class KeyUseParams(RenewParams):
+    """The fields that all downloads of a private key share."""
+
+    place: str = ""
+    address: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class Pkcs12Params(KeyUseParams):
     """The body of POST `/api/v1/certificates/pkcs12`: a certificate by `name`, or by `issuer` and `domain`.
 
     `password` protects the file. `legacy` selects the weak encryption that old Windows and Java versions need.
+    `place` says where a person installs the file: an alert then names that place after each renewal. `address` adds a
+    monitored endpoint for the place, which needs the scope `create`.
     """
 
     password: str = attrs.field(default="", repr=False)
@@ -240,10 +255,12 @@ class Pkcs12Params(RenewParams):
 
 
 @attrs.frozen(kw_only=True)
-class KeyDownloadParams(RenewParams):
+class KeyDownloadParams(KeyUseParams):
     """The body of POST `/api/v1/certificates/key`: a certificate by `name`, or by `issuer` and `domain`.
 
     With `combined`, the certificate and its chain follow the key.
+    `place` says where a person installs the file: an alert then names that place after each renewal. `address` adds a
+    monitored endpoint for the place, which needs the scope `create`.
     """
 
     combined: bool = False
@@ -330,6 +347,7 @@ async def show_certificate_details() -> Response:
     entry = await app_services.catalogue.certificates.get_entry(certificate.id)
     stored = await read_chain_and_versions(certificate.id)
     deployments = await app_services.hosts.catalogue.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
+    places = await query_deployments(viewer, entry, PageRequest(limit=_MAX_LISTED_DEPLOYMENTS))
     downloads = [
         CertificateDownloadResponse(
             by=fetch.by,
@@ -345,6 +363,7 @@ async def show_certificate_details() -> Response:
         _build_certificate_summary(entry, make_health_adapter(viewer)(entry.health), is_admin=viewer.admin),
         settings=certificate,
         renewal=app_services.renewal.plans.describe_renewal(certificate),
+        places=list(map(build_place_response, places.rows)),
         deployments=[
             build_deployment_response(host.report.host, deployment) for host, deployment in deployments.deployments
         ],
@@ -422,17 +441,18 @@ async def download_certificate_as_pkcs12() -> Response:
 
 
 async def _serve_key_download(
-    viewer: Viewer, params: RenewParams, download: Callable[[Viewer, CertificateId], Awaitable[Response]]
+    viewer: Viewer, params: KeyUseParams, download: Callable[[Viewer, CertificateId, KeyUse], Awaitable[Response]]
 ) -> Response:
-    """Serve a token on this node, and an administrator on the leader, which stores the audit entry first."""
+    """Serve a token on this node. The leader stores a place, and the audit entry of an administrator's download."""
+    use = KeyUse(params.place, params.address)
     certificate_id = params.to_certificate_id(parse_optional_owner(viewer))
     current_request().set_audit_subject(certificate_id)
-    if not viewer.admin:
-        return await download(viewer, certificate_id)
+    if not (viewer.admin or use.place or use.address):
+        return await download(viewer, certificate_id, use)
     require_private_key_access(viewer, certificate_id.owner)
     certificate_id = params.to_certificate_id(authorize_and_set_request_owner(viewer, Scope.READ))
     current_request().set_audit_subject(certificate_id)
-    return await serve_on_leader(partial(download, viewer, certificate_id))
+    return await serve_on_leader(partial(download, viewer, certificate_id, use))
 
 
 @routes.get("/options")

@@ -20,8 +20,10 @@ from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sanitize_audit_text
 from acme_manager.domain.audit.subjects import AuditSubject, get_subject_ref
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.deployments.downloads import MAX_PLACE_CHARACTERS, build_key_copy
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.fetches import MANUAL_DOWNLOAD_PROGRAM
 from acme_manager.server.services.audit.change import AuditedChange
@@ -302,15 +304,25 @@ def describe_client_address() -> str:
     return f"{forwarded_for} via {address}" if forwarded_for else address
 
 
-def record_certificate_fetch(certificate_id: CertificateId, by: str) -> None:
-    """Record that the sender of the current request has fetched a certificate."""
-    user_agent = current_request().headers.get("User-Agent", "")
+def record_certificate_fetch(
+    version: Certificate, by: str, *, has_key: bool = False, place: str = "", endpoint_key: str = ""
+) -> None:
+    """Record that the sender of the current request has fetched a version. Only a person names a `place`."""
+    request = current_request()
+    services = current_services()
+    user_agent = request.headers.get("User-Agent", "")
     # The header alone doesn't identify a browser: PowerShell scripts also claim to be Mozilla.
-    is_web_ui = current_request().path.startswith("/ui/") and user_agent.startswith("Mozilla/")
-    if is_web_ui or user_agent.endswith(" (interactive)"):
+    is_web_ui = request.path.startswith("/ui/") and (has_key or user_agent.startswith("Mozilla/"))
+    if place or is_web_ui or user_agent.endswith(" (interactive)"):
         user_agent = MANUAL_DOWNLOAD_PROGRAM
-    current_services().activity.fetches.record_fetch(
-        certificate_id, by=by, address=describe_client_address(), user_agent=user_agent
+        place = place or f"Download by {request.purpose or by.removeprefix('oidc ')}"[:MAX_PLACE_CHARACTERS].strip()
+    now = to_unix_milliseconds(services.clock.now())
+    services.activity.fetches.record_fetch(
+        version.id,
+        by=by,
+        address=describe_client_address(),
+        user_agent=user_agent,
+        key_copy=build_key_copy(version, now, place, endpoint_key) if has_key else None,
     )
 
 

@@ -30,8 +30,10 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.deployments.downloads import KeyCopy, build_key_copy
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.server.services.activity.download_places import DownloadPlaces
 from acme_manager.server.services.activity.usage_gap import UsageGap
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
@@ -56,6 +58,7 @@ _BATCH_INTERVAL_SECONDS = 10.0  # gives the leader time to see a node's previous
 
 KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its download
 MANUAL_DOWNLOAD_PROGRAM = "manual-download"  # recorded instead of the browser or the interactive CLI
+_AGENT_PROGRAM_NAME = "acme-manager-client"
 _OUTSIDE_API_PROGRAM = "outside API"  # for ACME clients and the web UI; no caller's program has a space
 _SUPERSEDED_SECRET_PROGRAM = "superseded secret"  # noqa: S105 not a secret
 
@@ -67,6 +70,8 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     be: `curl/8.5.0`. `version_issued_at` only tells downloads of different versions apart, so that each is stored.
     Earlier releases ignore and omit that field, so compare `at` to find the version that a caller holds.
     `certificate_uid` is the UID that the certificate stores, so it is empty before format 28.
+    `key_copy` is the version of a script's last download with the private key. A person's `key_copy` only travels to
+    the leader, which stores the place (download_places.py).
     """
 
     by: str
@@ -75,6 +80,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     at: int
     version_issued_at: int = 0
     certificate_uid: str = ""
+    key_copy: KeyCopy | None = None
 
     @property
     def when(self) -> datetime:
@@ -101,9 +107,10 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
         """The program without its version."""
         return self.program.partition("/")[0]
 
-    def predates_issuance(self, issued_at: int) -> bool:
-        """Return whether the download was before the certificate issued at that time existed."""
-        return self.at + _RECORD_INTERVAL_MS < issued_at
+    @property
+    def is_from_agent(self) -> bool:
+        """Whether the caller claims to be our agent."""
+        return self.program_name == _AGENT_PROGRAM_NAME
 
 
 def _select_latest_callers(
@@ -147,7 +154,7 @@ USAGE = Declaration[tuple[CertificateFetch, ...]](
     first_format=formats.COLLECTIONS,
     merge=_select_latest_callers,
     significant_part=lambda fetches: {
-        (fetch.caller, fetch.certificate_uid, fetch.version_issued_at, fetch.at // _STORED_PRECISION_MS)
+        (fetch.caller, fetch.certificate_uid, fetch.version_issued_at, fetch.key_copy, fetch.at // _STORED_PRECISION_MS)
         for fetch in fetches
     },
     is_optional=True,
@@ -165,9 +172,10 @@ class CertificateFetchLog:
         self._state = deps.state
         self._clock = deps.clock
         self._usage = deps.collections.open(USAGE)
+        self.places = DownloadPlaces(deps)
         self._gap = UsageGap(deps, lambda: self._usage.is_complete)
-        # Keyed by the certificate's key and the caller.
-        self._pending: dict[tuple[str, tuple[str, str, str]], CertificateFetch] = {}
+        # Keyed by the certificate's key, and the caller or a person's place.
+        self._pending: dict[tuple[str, tuple[str, ...]], CertificateFetch] = {}
         self._attribute = NodeAttribute(deps.ring, FETCHES_ATTRIBUTE)
         self._batches: dict[str, bytes] = {}  # the latest batch of each node
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent
@@ -207,15 +215,28 @@ class CertificateFetchLog:
         """Call `listener` with each certificate key or token ID whose records change, while the block runs."""
         return self._usage.table.replay_and_watch_changes(listener)
 
-    def record_fetch(self, id: CertificateId, *, by: str, address: str, user_agent: str) -> None:
-        """Record a download of a certificate. Never raises, and takes microseconds."""
+    def record_fetch(
+        self, id: CertificateId, *, by: str, address: str, user_agent: str, key_copy: KeyCopy | None = None
+    ) -> None:
+        """Record a download of a certificate, with `key_copy` if it has the key. Never raises, and doesn't wait."""
         now = to_unix_milliseconds(self._clock.now())
-        self._queue_record(
-            id.key,
-            CertificateFetch(
-                by=by, address=address[:_MAX_FIELD_CHARS], program=product_from_user_agent(user_agent), at=now
-            ),
-        )
+        program = product_from_user_agent(user_agent)
+        fetch = CertificateFetch(by=by, address=address[:_MAX_FIELD_CHARS], program=program, at=now)
+        if key_copy is None or fetch.is_from_agent or self._ring.get_data_format() < formats.DOWNLOADED_COPIES:
+            self._queue_record(id.key, fetch)
+        elif fetch.is_manual:
+            self._record_place(id.key, replace(fetch, key_copy=key_copy), key_copy.place)
+        else:
+            self._queue_record(id.key, replace(fetch, key_copy=key_copy))
+
+    def _record_place(self, key: str, fetch: CertificateFetch, place: str) -> None:
+        """Publish a person's download now if possible, because the person may look for the result."""
+        if self._ring.is_leader() and self._state.loaded.is_set():
+            with suppress(Unavailable):
+                self._publish_record(key, fetch)
+                return
+        if len(self._pending) < _MAX_PENDING_RECORDS:
+            self._pending[key, (place,)] = self._add_version(key, fetch)
 
     def record_token_use(self, token_id: str) -> None:
         """Record an API request with a token, once a day. Never raises, and takes microseconds."""
@@ -272,14 +293,29 @@ class CertificateFetchLog:
 
     def _queue_record(self, key: str, fetch: CertificateFetch) -> None:
         pending_key = key, fetch.caller
-        fetch = self._add_version(key, fetch)
         pending = self._pending.get(pending_key)
+        recorded = self._get_own_records(key)
+        fetch = self._continue_key_copy(key, self._add_version(key, fetch), [pending] if pending else recorded)
         if pending is None:
             may_queue = len(self._pending) < _MAX_PENDING_RECORDS
         else:
-            may_queue = pending.at < fetch.version_issued_at
-        if may_queue and _merge_into_latest_fetches(fetch, self._get_own_records(key), self._gap.restored_at):
+            may_queue = pending.at < fetch.version_issued_at or pending.key_copy != fetch.key_copy
+        if may_queue and _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at):
             self._pending[pending_key] = fetch
+
+    def _continue_key_copy(
+        self, key: str, fetch: CertificateFetch, earlier_fetches: Sequence[CertificateFetch]
+    ) -> CertificateFetch:
+        """Return a download with what is known about the caller's key. A script may fetch each file separately."""
+        earlier = next((other.key_copy for other in earlier_fetches if other.caller == fetch.caller), None)
+        if earlier is None:
+            return fetch
+        if fetch.key_copy is not None:
+            return replace(fetch, key_copy=replace(fetch.key_copy, first_download_at=earlier.first_download_at))
+        certificate = self._state.certificates.get(key)
+        if certificate is not None and certificate.reuse_key and fetch.at >= certificate.issued_at:
+            return replace(fetch, key_copy=build_key_copy(certificate, earlier.first_download_at))
+        return replace(fetch, key_copy=earlier)
 
     def _add_version(self, key: str, fetch: CertificateFetch) -> CertificateFetch:
         """Return a download with the certificate's UID, and its current version unless the download is older."""
@@ -323,6 +359,7 @@ class CertificateFetchLog:
         """As the leader, store the records of the last seconds before a shutdown. Raises the errors of storage."""
         await self.flush()
         await self._usage.flush()
+        await self.places.flush()
         await self._gap.flush()
 
     async def remove_orphaned_records(self) -> None:
@@ -359,7 +396,14 @@ class CertificateFetchLog:
 
     def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
         fetch = self._add_version(key, fetch)  # the sender may run an earlier release, or not know the version yet
+        if fetch.is_manual and fetch.key_copy is not None:
+            certificate = self._state.certificates.get(key)
+            if certificate is not None and certificate.ref.uid == (fetch.certificate_uid or derive_uid(key)):
+                with suppress(InvalidRequest):  # its key is too long for the map
+                    self.places.add_download(certificate, fetch.key_copy, by=fetch.by, at=fetch.at)
+            fetch = replace(fetch, key_copy=None)
         recorded = self._get_own_records(key)
+        fetch = self._continue_key_copy(key, fetch, recorded)
         merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)[: self._get_max_callers()]
         if fetch in merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map
@@ -393,7 +437,7 @@ def _merge_into_latest_fetches(
     min_interval_ms = _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1) if fetch.is_token_use else _RECORD_INTERVAL_MS
     # A request from before the restore must not hide the first request after the restore.
     recent = [other for other in recorded if other.at > restored_at] if fetch.at > restored_at else recorded
-    recent = [other for other in recent if other.at >= fetch.version_issued_at]
+    recent = [other for other in recent if other.at >= fetch.version_issued_at and other.key_copy == fetch.key_copy]
     if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in recent):
         return ()
     latest = _select_latest_callers([fetch], recorded)

@@ -74,7 +74,8 @@ async def _run_health_rules(state: NodeState) -> tuple[ProblemsByRule, HealthRep
 async def _assess(state: NodeState, overview: DashboardOverview) -> Assessment:
     found, health = await _run_health_rules(state)
     cases = [case async for case in CooperativeIterator(iter_cases(overview.problems, overview.requests))]
-    state = attrs.evolve(state, cases=cases, forecast=await build_forecast(state.sources, health))
+    forecast = await build_forecast(state.sources, health)
+    state = attrs.evolve(state, cases=cases, unhealthy_rows=health.certificates, forecast=forecast)
     remaining = await run_rules(state, lambda rule: rule not in found)
     problems = await link_problems({**found, **remaining}, state)
     has_failed_rule = any(problem.code == FAILED_RULE_CODE for problem in problems)

@@ -35,9 +35,10 @@ async def diagnose_certificate(sources: ProblemSources, entry: CatalogueEntry, n
     cause = _find_cause(found, entry) if entry.health.reasons else None
     if cause is not None:
         fix = prepend_blocker(fix, cause, entry.certificate.next_issuer)
+    has_outdated_copy = any(reason.code == ReasonCode.COPY_OUTDATED for reason in entry.health.reasons)
     if entry.condition.severity is not Severity.BAD and entry.health.reasons and select_main_reason(entry.health).host:
         fix = prepend_steps(fix, FixStep.VIEW_HOSTS)
-    elif entry.deployment.severity.needs_attention:
+    elif entry.deployment.severity.needs_attention or has_outdated_copy:
         fix = replace(fix, steps=(*fix.steps, FixStep.VIEW_HOSTS))
     return Diagnosis(cause, fix)
 

@@ -21,6 +21,7 @@ from acme_manager.server.services.alerts.system import (
     SystemAlertContext,
 )
 from acme_manager.server.services.catalogue.catalogue import CertificateCatalogue
+from acme_manager.server.services.catalogue.row import CatalogueRow
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
@@ -67,14 +68,15 @@ class NodeState:
     """What this node knows at one time.
 
     `reader` only saves work, so that a team's page does not pay for other teams' problems: `can_see` still checks each
-    problem. A receiver stands for all receivers. The failing certificates (`cases`) and the `forecast` cover the
-    reader's scope. Both follow from health, so both are empty for a rule with an effect on health.
+    problem. A receiver stands for all receivers. The failing certificates (`cases`), the `unhealthy_rows` and the
+    `forecast` cover the reader's scope. All follow from health, so all are empty for a rule with an effect on health.
     """
 
     sources: ProblemSources
     reader: Reader
     now: datetime
     cases: Sequence[CertificateCase] = ()
+    unhealthy_rows: Sequence[CatalogueRow] = ()
     forecast: OutageForecast = attrs.Factory(
         lambda state: OutageForecast(at=state.now.timestamp(), next_start=NEVER), takes_self=True
     )

@@ -13,6 +13,7 @@ from acme_manager.server.services.alerts.approval_alerts import find_approval_re
 from acme_manager.server.services.alerts.causes.linker import link_causes
 from acme_manager.server.services.alerts.certificate_alerts import find_certificate_problems
 from acme_manager.server.services.alerts.discovery_alerts import find_discovered_certificates
+from acme_manager.server.services.alerts.download_alerts import find_outdated_downloads
 from acme_manager.server.services.alerts.endpoint_alerts import find_endpoint_problems
 from acme_manager.server.services.alerts.host_alerts import find_host_problems
 from acme_manager.server.services.alerts.identities import find_unrequested_identities
@@ -90,6 +91,7 @@ RULES: Sequence[Rule] = (
         reasons=lambda sources: sources.endpoints,
         is_large=True,
     ),
+    Rule("downloads", find_outdated_downloads, is_large=True),
     Rule("hosts", find_host_problems, is_large=True),
     Rule("certificates", find_certificate_problems),
 )

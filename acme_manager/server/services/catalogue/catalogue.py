@@ -42,6 +42,7 @@ from acme_manager.domain.health.condition_rules import (
 )
 from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
+from acme_manager.domain.health.status import choose_unverified_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
@@ -75,6 +76,8 @@ from acme_manager.server.services.catalogue.views import (
     search_catalogue_rows,
 )
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.deployments.acme_orders import AcmeOrderActivity
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.renewal.plans import RenewalPlanner
@@ -104,13 +107,22 @@ class CatalogueRowCache:
     time when its condition changes. Enter `watch_state` before use.
     """
 
-    def __init__(self, deps: NodeDeps, plans: RenewalPlanner, reports: HostReportRegistry, hosts: HostIndexes) -> None:
+    def __init__(
+        self,
+        deps: NodeDeps,
+        plans: RenewalPlanner,
+        reports: HostReportRegistry,
+        hosts: HostIndexes,
+        downloads: DownloadedCopies,
+    ) -> None:
         self.state = deps.state
         self.settings = deps.settings
         self.clock = deps.clock
         self.plans = plans
         self.renewability = deps.renewability
         self.reports = reports
+        self._downloads = downloads
+        self._acme_orders = AcmeOrderActivity(deps)
         self.attempts = make_unsuccessful_attempts_table(deps.ring)
         self.failed_request_keys: set[str] = set()  # keys of failed requests for certificates that don't exist
         # Overview entries of certificates with a problem, each with its time: a mass failure has thousands.
@@ -135,6 +147,8 @@ class CatalogueRowCache:
             stack.enter_context(state.certificates.watch_changes(self._on_certificate_changed))
             for watched in (state.renewals, state.disclosures, self.attempts, self.renewability):
                 stack.enter_context(watched.watch_changes(self._mark_row_dirty))
+            stack.enter_context(self._downloads.watch_changes(self._mark_row_dirty))
+            stack.enter_context(self._acme_orders.watch_changes(self._mark_row_dirty))
             stack.enter_context(self.reports.watch_changes(self._on_host_report))
             stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
             stack.enter_context(self._revoked.watch_changes(self._on_revocation))
@@ -305,6 +319,8 @@ class CatalogueRowCache:
             removed_names=deployments.removed_names,
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
             endpoint_evidence=self.health.endpoint_verifier(certificate),
+            downloads=self._downloads.list_statuses(certificate, now),
+            client_activity=self._acme_orders.judge(certificate, now),
             attempt=self.attempts.get(certificate.id.key),
         )
 
@@ -581,6 +597,7 @@ class CertificateCatalogue:
             health=row.health,
             own_status=evaluate_certificate_status(condition, facts, now),
             deployment=summarize_deployment(facts, now),
+            unverified_label=choose_unverified_label(facts, condition),
             plan=facts.plan,
             timeline=None if facts.validity is None else build_timeline(facts.validity, facts.plan, now),
             labels=row.labels,

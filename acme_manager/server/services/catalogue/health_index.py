@@ -59,7 +59,7 @@ class CertificateHealthIndex:
     ) -> None:
         self.reason_sources: list[ReasonSource] = []
         self.obstacle_sources: list[ObstacleSource] = []
-        self.endpoint_verifier: Callable[[Certificate], EndpointEvidence] = lambda _: EndpointEvidence.INSUFFICIENT
+        self.endpoint_verifier: Callable[[Certificate], EndpointEvidence] = lambda _: EndpointEvidence.NONE
         self._rows = rows
         self._hosts = hosts
         self._host_index: HostIndex | None = None

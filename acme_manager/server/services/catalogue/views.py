@@ -123,6 +123,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     health: Health
     own_status: CertificateStatus = msgspec.field(name="status")  # for CSV and JSON
     deployment: DeploymentSummary
+    unverified_label: str
     plan: RenewalPlan | None
     timeline: CertificateTimeline | None
     labels: Mapping[str, str]
@@ -137,7 +138,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def status(self) -> Status:
         """The status that people see."""
-        return describe_certificate(self.health, self.condition)
+        return describe_certificate(self.health, self.condition, self.unverified_label)
 
 
 class FilterFacets(msgspec.Struct, frozen=True, kw_only=True):

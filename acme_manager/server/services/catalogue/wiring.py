@@ -7,6 +7,7 @@ import attrs
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.server.services.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
@@ -29,11 +30,12 @@ def build_catalogue_services(
     plans: RenewalPlanner,
     reports: HostReportRegistry,
     host_indexes: HostIndexes,
+    downloads: DownloadedCopies,
 ) -> CatalogueServices:
     """Build the catalogue of certificates, and register its background tasks."""
     state = deps.state
     clock = deps.clock
-    catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports, host_indexes))
+    catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports, host_indexes, downloads))
     deps.tasks.add_subscriptions(catalogue.watch_state)
     deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
     return CatalogueServices(

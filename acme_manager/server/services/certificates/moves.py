@@ -255,6 +255,7 @@ class CertificateMoves:
                     await orders.revocations.copy_predecessors(old_id, own_versions, moved)
                     await self.fetches.copy_downloads(old_id, moved)
                     await self.reports.follow_rename(old_id.key, moved, partial(self._can_host_read, moved))
+                self.fetches.places.follow_move(old_id.key, moved)
                 await orders.withdraw(old_id)
                 await store.purge(old_id)
         return moved

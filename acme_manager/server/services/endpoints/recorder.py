@@ -48,6 +48,7 @@ from acme_manager.domain.endpoints.state import (
     record_check,
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.activity.download_places import DownloadPlaces
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
@@ -80,6 +81,7 @@ class EndpointCheckRecorder:
         self._discovery = discovery
         self._certificates = certificates
         self._revoked = RevokedSerials(deps)
+        self._download_places = DownloadPlaces(deps)
         self._by_names = LazyCertificateIndex(
             deps.state.certificates,
             lambda record: [_hash_names(record.owner, collect_certificate_names(record.domain, record.san))],
@@ -123,9 +125,20 @@ class EndpointCheckRecorder:
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         if {problem.code for problem in state.problems} != {problem.code for problem in previous.problems}:
             self._registry.results.request_early_flush()
+        self._confirm_downloads(endpoint, state)
         self._checks.labels("failure" if state.failures else "success").inc()
         if results:
             await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})
+
+    def _confirm_downloads(self, endpoint: MonitoredEndpoint, state: EndpointState) -> None:
+        """End the reminders for an endpoint's downloads if all of its addresses serve the current version."""
+        versions = {(served.managed, served.serial) for served in state.certificates}
+        if state.failures or len(versions) != 1:
+            return
+        certificate_key, serial = versions.pop()
+        certificate = self._deps.state.certificates.get(certificate_key)
+        if certificate is not None and has_current_serial(certificate, serial):
+            self._download_places.confirm_current_version(certificate, endpoint.key)
 
     async def _evaluate_chain(
         self, endpoint: MonitoredEndpoint, address: str, pem: str, trust: EndpointTrust

@@ -147,6 +147,10 @@ class EndpointRegistry:
         endpoint_ids = sorted(self._ids_by_certificate.get(certificate_key, ()))
         return [self._statuses[endpoint_id] for endpoint_id in endpoint_ids]
 
+    def list_current_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
+        """Like `list_statuses_of_certificate`, with the health at this moment."""
+        return list(self._iter_statuses(self._ids_by_certificate.get(certificate_key, ()), self._deps.clock.now()))
+
     def list_health_reasons(self, certificate: Certificate) -> list[HealthReason]:
         """Return the problems that a managed certificate has at its endpoints."""
         return [
@@ -160,7 +164,7 @@ class EndpointRegistry:
         """Return what a certificate's endpoints show about the deployment of its current version."""
         statuses = self.list_statuses_of_certificate(certificate.key)
         if not statuses:
-            return EndpointEvidence.INSUFFICIENT
+            return EndpointEvidence.NONE
         if not all(status.state.is_complete for status in statuses):
             return EndpointEvidence.NOT_CHECKED
         if list_unmonitored_names(certificate, statuses):

@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -33,7 +34,7 @@ from acme_manager.server.services.impact.effects import (
     Notice,
     get_outages,
 )
-from acme_manager.server.services.impact.holders import UNKNOWN_SERIAL, Holder, HolderFinder
+from acme_manager.server.services.impact.holders import Holder, HolderFinder
 from acme_manager.server.services.impact.model import (
     AffectedRecords,
     Dependent,
@@ -221,7 +222,7 @@ class ImpactAnalyzer:
         if token is not None and has_token_expired(token, self.deps.clock.now()) and is_token_short_lived(token):
             return ""  # lost records of API clients don't matter, because these clients no longer count
         certificate = self.deps.state.certificates.get(object_id) if kind == "certificate" else None
-        if certificate is not None and self.holders.may_miss_api_clients(certificate):
+        if certificate is not None and self.holders.downloads.may_miss_scripts(certificate):
             return "the server records only the certificate's latest callers"
         gap_end = self._find_gap_end(kind, object_id, token_ids)
         return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
@@ -248,8 +249,6 @@ class ImpactAnalyzer:
         for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items():
             async for holder in CooperativeIterator(await self.holders.list_holders(certificate, relation, now)):
                 if can_follow and holder.follows_rename:
-                    continue
-                if action is ImpactAction.RENAME and holder.is_manual_copy:  # no program requests the old name
                     continue
                 gets_new_version = (
                     holder.installs_new_versions if action is ImpactAction.REPLACE else holder.orders_again

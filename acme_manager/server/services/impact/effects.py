@@ -173,6 +173,12 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
             **_LOST_VERSION,
             **_when_id_ends(Outage("Downloads fail, and the downloaded certificate is not renewed.")),
         },
+        Relation.PERSON_HAS_CERTIFICATE: {
+            **_LOST_VERSION,
+            _DELETE: Outage("The downloaded copy expires without a new version, and without a reminder."),
+            ImpactAction.TRANSFER: Outage("Only the new owner is reminded, and can download the next version."),
+            ImpactAction.RENAME: Unaffected(),
+        },
         Relation.ENDPOINT_SERVES_CERTIFICATE: {
             **_LOST_VERSION,
             **dict.fromkeys(_MOVES, Indirect("The host or client that deploys the certificate is listed")),

@@ -1,9 +1,9 @@
-"""Finds the hosts, clients and monitored endpoints that hold a version of a certificate."""
+"""Adds to a certificate's deployments what previews need to know: whether each place can recover automatically."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Protocol
 
 import attrs
@@ -11,20 +11,26 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
+from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import list_version_keys
-from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
-from acme_manager.domain.renewal.plan import get_validity_period
-from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.activity.fetches import CertificateFetch, CertificateFetchLog
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
+from acme_manager.server.services.deployments.entries import (
+    build_acme_client_deployment,
+    build_endpoint_deployment,
+    build_host_deployment,
+)
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -33,8 +39,13 @@ from acme_manager.server.services.impact.model import Dependent, DependentKind
 from acme_manager.server.services.state.references import ReferenceIndex
 from acme_manager.server.services.state.tables import ObservableTable
 
-UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know
-_AGENT_PROGRAM_NAME = "acme-manager-client"
+_DEPENDENT_KINDS = {
+    PlaceKind.HOST: DependentKind.HOST,
+    PlaceKind.ENDPOINT: DependentKind.ENDPOINT,
+    PlaceKind.ACME_CLIENT: DependentKind.ACME_CLIENT,
+    PlaceKind.SCRIPT: DependentKind.API_CLIENT,
+    PlaceKind.MANUAL_DOWNLOAD: DependentKind.API_CLIENT,
+}
 
 
 class MonitoredEndpoints(Protocol):
@@ -76,6 +87,20 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     is_manual_copy: bool = False
     is_only_installed: bool = False
 
+    @classmethod
+    def from_deployment(cls, deployment: Deployment, certificate: Certificate) -> Holder:
+        """Return a holder that does not recover automatically."""
+        return cls(
+            kind=_DEPENDENT_KINDS[deployment.kind],
+            name=deployment.place,
+            certificate=certificate,
+            service=deployment.service,
+            last_seen=deployment.last_seen,
+            versions=deployment.versions,
+            token_ids=deployment.token_ids,
+            is_manual_copy=deployment.kind is PlaceKind.MANUAL_DOWNLOAD,
+        )
+
     def get_earliest_expiry(self, now: datetime) -> datetime:
         """Return when the first of its versions expires. An unknown expiry can be at any time, so it counts as now."""
         return max(now, min(expiry or now for expiry in self.versions.values()))
@@ -107,7 +132,8 @@ class HolderFinder:
     references: ReferenceIndex
     reports: HostReportRegistry
     fetches: CertificateFetchLog
-    tokens: ObservableTable[Token]
+    downloads: DownloadedCopies
+    clock: Clock
     host_access: HostAccessInspector
     authorization: CertificateAuthorizer
     acme_clients: AcmeClientQueries
@@ -120,6 +146,9 @@ class HolderFinder:
                 self.build_host_holder(host, installed, certificate, now)
                 async for host, installed in CooperativeIterator(self.reports.list_holdings(certificate))
             ]
+        if relation in {Relation.API_CLIENT_HAS_CERTIFICATE, Relation.PERSON_HAS_CERTIFICATE}:
+            is_manual = relation is Relation.PERSON_HAS_CERTIFICATE
+            return [holder for holder in self.iter_api_clients(certificate) if holder.is_manual_copy is is_manual]
         keys = set[str]()
         for name in (certificate.key, *list_version_keys(certificate)):
             keys.update(await self.references.find_keys(relation, name))
@@ -135,8 +164,6 @@ class HolderFinder:
             token = self.acme_clients.find_effective_token(certificate.acme_account)
             orders_again = token is not None and self.authorization.may_request_again(token, certificate)
             yield replace(build_acme_client_holder(certificate, now), orders_again=orders_again)
-        elif relation is Relation.API_CLIENT_HAS_CERTIFICATE:
-            yield from self.iter_api_clients(certificate)
         elif relation is Relation.ENDPOINT_SERVES_CERTIFICATE:
             yield from self._iter_endpoint(certificate, key)
         else:
@@ -146,42 +173,14 @@ class HolderFinder:
         status = self.endpoints.get_last_status(key)
         if status is None:
             return
-        versions = {
-            normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
-            for served in status.state.certificates
-            if served.managed == certificate.key or served.version_key in list_version_keys(certificate)
-        }
-        if versions:
-            yield Holder(
-                kind=DependentKind.ENDPOINT,
-                name=status.endpoint.title,
-                certificate=certificate,
-                last_seen=datetime.fromtimestamp(status.state.checked_at, UTC),
-                versions=versions,
-                requested_name=status.endpoint.requested_name,
-            )
+        holder = Holder.from_deployment(build_endpoint_deployment(status, certificate), certificate)
+        if holder.versions:
+            yield replace(holder, requested_name=status.endpoint.requested_name)
 
     def iter_api_clients(self, certificate: Certificate) -> Iterator[Holder]:
-        """Yield the callers that have downloaded a certificate, other than its agents and ACME clients."""
-        for fetch in self._iter_api_downloads(certificate):
-            yield _build_api_client_holder(fetch, certificate)
-
-    def may_miss_api_clients(self, certificate: Certificate) -> bool:
-        """Return True if later callers may have displaced an API client from a certificate's downloads."""
-        program_names = (fetch.program_name for fetch in self._iter_api_downloads(certificate))
-        return self.fetches.may_have_dropped_callers(certificate.id, program_names)
-
-    def _iter_api_downloads(self, certificate: Certificate) -> Iterator[CertificateFetch]:
-        holdings = self.reports.list_holdings(certificate)
-        for fetch in self.fetches.latest_fetches(certificate.id):
-            token_id = fetch.by.removeprefix("token ")
-            is_agent = any(token_id in host.senders for host, _ in holdings)
-            # The agent was retired, or its reports no longer list the certificate.
-            is_former_agent = fetch.program_name == _AGENT_PROGRAM_NAME and (
-                self.tokens.get(token_id) is None or self.reports.count_hosts_using_token(token_id) > 0
-            )
-            if not is_agent and not is_former_agent and not fetch.by.startswith("ACME account"):
-                yield fetch
+        """Yield the scripts and people that have downloaded a certificate."""
+        for deployment in self.downloads.list_deployments(certificate, self.clock.now()):
+            yield Holder.from_deployment(deployment, certificate)
 
     def is_replaced_on_host(self, holder: Holder) -> bool:
         """Return True if a host serves other certificates for all names of a certificate that no service serves."""
@@ -215,14 +214,8 @@ class HolderFinder:
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate, now: datetime
     ) -> Holder:
         """Return a host as the holder of a certificate that the host reports."""
-        expiry_by_serial = _map_serials_to_expiry(certificate)
-        is_current = installed.fingerprint == certificate.fingerprint
-        installed_serial = normalize_serial(certificate.serial if is_current else installed.serial)
-        versions = {installed_serial: expiry_by_serial.get(installed_serial)}
-        served = installed.served
-        if served is not None and served.shown and not served.ok:
-            served_serial = normalize_serial(served.serial)
-            versions[served_serial] = served.end or expiry_by_serial.get(served_serial)
+        holder = Holder.from_deployment(build_host_deployment(host, installed, certificate), certificate)
+        has_only_current_version = holder.versions.keys() == {normalize_serial(certificate.serial)}
         last_seen = from_unix_milliseconds(host.last_reported_at(installed))
         tokens = self.host_access.list_tokens_of_host(host)
         is_online = last_seen >= now - UNVERIFIED_AFTER
@@ -233,17 +226,11 @@ class HolderFinder:
         can_read_renamed = any(
             not token.read_access.keys or token.read_access.find_binding(certificate) for token in readers
         )
-        return Holder(
-            kind=DependentKind.HOST,
-            name=host.report.host,
-            certificate=certificate,
-            service=installed.check,
-            last_seen=last_seen,
-            versions=versions,
-            token_ids=host.senders,
-            installs_new_versions=is_online and can_read and versions.keys() == {normalize_serial(certificate.serial)},
+        return replace(
+            holder,
+            installs_new_versions=is_online and can_read and has_only_current_version,
             is_connected=host.keeps_stream and not host.disconnected_at,
-            is_only_installed=served is None and not installed.unseen,
+            is_only_installed=installed.served is None and not installed.unseen,
             follows_rename=installed.only_installs and can_read_renamed,
             orders_again=is_online and installed.listed and self._can_request_again(tokens, certificate),
         )
@@ -252,45 +239,6 @@ class HolderFinder:
         return any(self.authorization.may_request_again(token, certificate) for token in tokens)
 
 
-def _map_serials_to_expiry(certificate: Certificate) -> dict[str, datetime | None]:
-    validity = get_validity_period(certificate)
-    expiry_by_serial: dict[str, datetime | None] = {
-        previous.serial: from_unix_milliseconds(previous.expires_at)
-        for previous in iter_previous_certificates(certificate)
-    }
-    expiry_by_serial[normalize_serial(certificate.serial)] = validity.end if validity else None
-    return expiry_by_serial
-
-
 def build_acme_client_holder(certificate: Certificate, now: datetime) -> Holder:
-    """Return the ACME client that has ordered a certificate, with the versions that it has not declared as replaced."""
-    serials = {
-        normalize_serial(certificate.serial),
-        *find_previous_serials_in_use(certificate, to_unix_milliseconds(now)),
-    }
-    return Holder(
-        kind=DependentKind.ACME_CLIENT,
-        name=certificate.acme_client or f"account {certificate.acme_account}",
-        certificate=certificate,
-        last_seen=from_unix_milliseconds(certificate.issued_at) if certificate.issued_at else None,
-        versions={
-            serial: expiry for serial, expiry in _map_serials_to_expiry(certificate).items() if serial in serials
-        },
-    )
-
-
-def _build_api_client_holder(fetch: CertificateFetch, certificate: Certificate) -> Holder:
-    """Return a caller as the holder of the version that was current at its last download."""
-    serial = normalize_serial(certificate.serial)
-    if fetch.at < certificate.issued_at:
-        earlier = [previous for previous in iter_previous_certificates(certificate) if previous.issued_at <= fetch.at]
-        serial = max(earlier, key=lambda previous: previous.issued_at).serial if earlier else UNKNOWN_SERIAL
-    return Holder(
-        kind=DependentKind.API_CLIENT,
-        name=f"{fetch.program or fetch.by} at {fetch.address}" if fetch.address else fetch.program or fetch.by,
-        certificate=certificate,
-        last_seen=fetch.when,
-        is_manual_copy=fetch.is_manual,
-        token_ids=[fetch.by.removeprefix("token ")],
-        versions={serial: _map_serials_to_expiry(certificate).get(serial)},
-    )
+    """Return the ACME client that has ordered a certificate."""
+    return Holder.from_deployment(build_acme_client_deployment(certificate, now), certificate)

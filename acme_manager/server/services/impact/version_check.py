@@ -167,6 +167,7 @@ class VersionChecker:
                 not fetch.is_manual for fetch in self.fetches.latest_fetches(certificate.id)
             ),
             Relation.ENDPOINT_SERVES_CERTIFICATE: False,
+            Relation.PERSON_HAS_CERTIFICATE: False,
         }
         # Whether the CA adds the same names again shows only in an issued candidate.
         valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names

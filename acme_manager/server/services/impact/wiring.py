@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.holders import HolderFinder
@@ -17,7 +17,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 def build_impact_analyzer(
     deps: NodeDeps,
-    activity: ActivityServices,
+    downloads: DownloadedCopies,
     host_access: HostAccessInspector,
     authorization: CertificateAuthorizer,
     acme_clients: AcmeClientQueries,
@@ -29,8 +29,9 @@ def build_impact_analyzer(
     holders = HolderFinder(
         references=deps.references,
         reports=host_access.reports,
-        fetches=activity.fetches,
-        tokens=deps.state.tokens,
+        fetches=downloads.fetches,
+        downloads=downloads,
+        clock=deps.clock,
         host_access=host_access,
         authorization=authorization,
         acme_clients=acme_clients,
@@ -40,7 +41,7 @@ def build_impact_analyzer(
         deps=deps,
         holders=holders,
         token_users=TokenUserFinder(deps=deps, holders=holders, acme_clients=acme_clients),
-        fetches=activity.fetches,
+        fetches=downloads.fetches,
         side_effects=side_effects,
         version_checker=version_checker,
     )

@@ -12,11 +12,11 @@ from cryptography import x509
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, find_root_certificates
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
-from acme_manager.server.services.impact.holders import UNKNOWN_SERIAL
 from acme_manager.server.services.impact.model import Dependent, ImpactAction
 from acme_manager.server.services.private_ca.publication import PublishedCaState
 from acme_manager.server.services.revocation.revocation import RevocationService

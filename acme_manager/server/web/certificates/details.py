@@ -1,14 +1,10 @@
-"""`/ui/certificate`: the details of a certificate, of a request for one, or of a deleted certificate.
-
-Everyone who may read a certificate can download it as PEM. For keys, see actions/certificates/private_keys.py.
-"""
+"""`/ui/certificate`: the details of a certificate, of a request for one, or of a deleted certificate."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -48,20 +44,15 @@ from acme_manager.server.actions.certificates.deleted import (
     may_restore_certificate,
     restore_deleted_certificate,
 )
+from acme_manager.server.actions.certificates.deployments import query_deployments
 from acme_manager.server.actions.certificates.details import (
     StoredChainAndVersions,
     audit_and_require_scope,
-    download_pem_part,
     find_visible_certificate,
     get_effective_challenge,
     read_chain_and_versions,
 )
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
-from acme_manager.server.actions.certificates.private_keys import (
-    download_as_pkcs12,
-    download_key_as_pem,
-    require_private_key_access,
-)
 from acme_manager.server.actions.endpoints import list_certificate_endpoints
 from acme_manager.server.actions.health import make_health_adapter
 from acme_manager.server.http_server.endpoint import current_server_endpoint
@@ -207,7 +198,6 @@ async def _render_existing_certificate(
         from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.read_error}
         return json_response({**facts, "renewal": renewal, "attempts": attempts, **status, **from_storage})
     attempt_views = [format_attempt_for_template(attempt, current_services().clock.now()) for attempt in attempts]
-    page = parse_page_request()
     return await render_page(
         "certificates/detail.html",
         viewer,
@@ -217,9 +207,7 @@ async def _render_existing_certificate(
         renewal=renewal,
         challenge=describe_challenge(dns, http),
         attempts=attempt_views,
-        deployments=await current_services().hosts.catalogue.query_deployments(
-            record.id, offset=page.offset, limit=page.limit, after=page.after
-        ),
+        deployments=await query_deployments(viewer, entry, parse_page_request()),
         **_build_properties_context(viewer, entry, stored_data),
         **await _build_actions_context(
             viewer, entry, stored_data, is_ordering=bool(attempts and attempt_views[0]["running"])
@@ -233,6 +221,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
     services = current_services()
     record = entry.certificate
     is_from_private_ca = services.issuers.is_private_ca(record.actual_issuer)
+    endpoints = list_certificate_endpoints(viewer, record.key)
     issuer_url = f"../api/v1/issuers/{quote(record.actual_issuer, safe='')}"
     return {
         "fingerprint": stored.chain[0].fingerprint if stored.chain else record.leaf_sha256,
@@ -248,9 +237,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "lookalikes": services.access.owners.find_confusable_owners() if viewer.sees_all else {},
         "lookalike_names": services.certificates.actions.find_confusable_names(record, viewer.read_access),
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
-        "fetches": services.activity.fetches.latest_fetches(record.id),
-        "endpoints": list_certificate_endpoints(viewer, record.key),
-        "list_unmonitored_names": partial(list_unmonitored_names, record),
+        "unmonitored_names": list_unmonitored_names(record, endpoints) if endpoints else (),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
         "dane": services.tlsa.build_dane_summary(record),
         "earlier_versions": [
@@ -508,47 +495,3 @@ async def submit_restore_certificate(viewer: Viewer, form: Form) -> Response:
         current_request().audit_pending_approval(pending, always=True)
         return redirect_to("approvals", flash="approval-requested")
     return redirect_to(build_certificate_page_url(stored.certificate, flash="restored"))
-
-
-@routes.get("/certificate-file")
-async def download_certificate_pem() -> Response:
-    """Return the certificate, its chain, or both (`part`), as PEM."""
-    viewer = await get_current_viewer()
-    query = parse_query(CertificatePageQuery)
-    return await download_pem_part(
-        viewer, parse_and_audit_certificate_id(viewer, msgspec.structs.asdict(query)), query.part
-    )
-
-
-@form_handler(routes, "certificate-key", "key.download")
-async def download_private_key(viewer: Viewer, form: Form) -> Response:
-    """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
-    certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    return await download_key_as_pem(viewer, certificate_id, combined=form.is_checked("combined"))
-
-
-@form_page(routes, "certificate-pkcs12")
-async def show_pkcs12_password_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Ask for a password for the PKCS#12 file."""
-    record = current_services().certificates.actions.get_metadata(
-        _authorize_key_download(viewer, form), viewer.read_access
-    )
-    legacy_format = form.is_checked("old")
-    return await render_page(
-        "certificates/pkcs12.html", viewer, certificate=record, is_legacy_format=legacy_format, failure=error
-    )
-
-
-@show_pkcs12_password_form.on_submit("key.download")
-async def download_pkcs12(viewer: Viewer, form: Form) -> Response:
-    """Return certificate, chain and private key in one password-protected file."""
-    certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    password = form.sent.get("password", "")  # not stripped: a password may begin or end with a space
-    return await download_as_pkcs12(viewer, certificate_id, password, legacy=form.is_checked("old"))
-
-
-def _authorize_key_download(viewer: Viewer, form: Form) -> CertificateId:
-    """Return the form's certificate. Raises CertificateNotFound, and Denied if the viewer can't get its private key."""
-    certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    require_private_key_access(viewer, certificate_id.owner)
-    return certificate_id

@@ -9,12 +9,12 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.common.util.paging import Page, PageRequest
 from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
@@ -32,9 +32,9 @@ from acme_manager.server.actions.alerts import (
     list_unfinished_operations,
     remember_alert_count,
 )
+from acme_manager.server.actions.certificates.deployments import DeploymentRow, query_deployments
 from acme_manager.server.actions.certificates.details import audit_and_require_scope
 from acme_manager.server.actions.cluster import ClusterStatusView
-from acme_manager.server.actions.endpoints import list_certificate_endpoints
 from acme_manager.server.actions.get_started import (
     build_setup_checklist,
     change_checklist_steps_with_audit,
@@ -58,7 +58,6 @@ from acme_manager.server.services.catalogue.views import (
     IssuanceAttemptEntry,
 )
 from acme_manager.server.services.hosts.status.evaluator import HostState
-from acme_manager.server.services.hosts.status.queries import DeploymentPage
 from acme_manager.server.services.installation_size import LARGE_FROM_CERTIFICATES
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget
 from acme_manager.server.web.access.viewer import get_current_viewer
@@ -72,6 +71,8 @@ from acme_manager.server.web.rendering.filters import format_count
 from acme_manager.server.web.rendering.forms import Form, form_handler
 from acme_manager.server.web.rendering.menu import count_pending_acme_clients, count_pending_approvals
 from acme_manager.server.web.rendering.page import get_browser_time_zone, redirect_to, render_page, wants_json
+
+_MAX_PLACES_PER_ROW = 2
 
 routes = Blueprint("ui_home", __name__, url_prefix="/ui")
 
@@ -94,8 +95,7 @@ class CertificateRow:
     """A certificate of a small installation, with the places where the certificate runs."""
 
     entry: CatalogueEntry
-    deployments: DeploymentPage
-    endpoints: Sequence[EndpointStatus]
+    deployments: Page[DeploymentRow]
 
 
 @routes.get("")
@@ -171,11 +171,8 @@ async def _list_certificate_rows(viewer: Viewer) -> Sequence[CertificateRow]:
     services = current_services()
     query = CatalogueQuery(sort="domain", limit=LARGE_FROM_CERTIFICATES)
     page = await services.catalogue.certificates.query_page(viewer.read_access, query)
-    rows = []
-    for entry in page.rows:
-        deployments = await services.hosts.catalogue.query_deployments(entry.id)
-        rows.append(CertificateRow(entry, deployments, list_certificate_endpoints(viewer, entry.key)))
-    return rows
+    places = PageRequest(limit=_MAX_PLACES_PER_ROW)
+    return [CertificateRow(entry, await query_deployments(viewer, entry, places)) for entry in page.rows]
 
 
 async def _build_key_figures(
@@ -258,7 +255,11 @@ def _summarize_deployment_status(overview: DashboardOverview) -> str:
         (ConditionCode.FINE, "certificate is deployed", "certificates are deployed"),
         (ConditionCode.ARRIVING, "certificate is being deployed", "certificates are being deployed"),
         (ConditionCode.ISSUED, "certificate was just issued", "certificates were just issued"),
-        (ConditionCode.UNSEEN, "certificate is not verified on any host", "certificates are not verified on any host"),
+        (
+            ConditionCode.UNSEEN,
+            "certificate is valid, but not seen in use",
+            "certificates are valid, but not seen in use",
+        ),
         (ConditionCode.PAUSED, "renewal is paused", "renewals are paused"),
     )
     summary = "; ".join(

@@ -685,6 +685,7 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/certificate", VIEWERS, query=OF_SHOP, shows=LABEL),
     Route("GET /ui/certificate-file", VIEWERS, query=OF_SHOP | {"part": "leaf"}),
     Route("POST /ui/certificate-key", KEY_DOWNLOADERS, form=OF_SHOP, changes=False),
+    Route("GET /ui/certificate-key", KEY_DOWNLOADERS, query=OF_SHOP),
     Route("GET /ui/certificate-pkcs12", KEY_DOWNLOADERS, query=OF_SHOP),
     Route(
         "POST /ui/certificate-pkcs12",

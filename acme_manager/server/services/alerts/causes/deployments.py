@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus
@@ -57,13 +58,16 @@ class DeploymentCauses:
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
         self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
         self._deletions: dict[str, str] = {}  # by certificate key
+        self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
 
     def add_possible_cause(self, problem: Problem) -> None:
-        """Index a problem of a certificate or of a host."""
+        """Index a problem of a certificate, a host or a downloaded copy."""
         facts = problem.facts
         if isinstance(facts, CertificateCase):
             self._certificates[facts.id.key] = (problem.key, facts)
+        elif isinstance(facts, DownloadStatus):
+            self._downloads[facts.deployment.endpoint_key, facts.deployment.serial] = problem.key
         elif isinstance(facts, HostFacts):
             if facts.kind in _STOPPED_AGENT_KINDS:
                 self._stopped_agents[facts.host.alert_key] = problem.key
@@ -105,9 +109,10 @@ class DeploymentCauses:
             key, case = self._certificates[certificate_key]
             if _is_same_serial(serial, case.about.serial):
                 return key if code in _ENDPOINT_SYMPTOMS.get(case.condition.code, ()) else ""
-        return (
-            self._find_outdated_host(status.endpoint, certificate_key, serial) if code in _OLD_VERSION_SYMPTOMS else ""
-        )
+        if code not in _OLD_VERSION_SYMPTOMS:
+            return ""
+        outdated_download = self._downloads.get((status.endpoint.key, normalize_serial(serial)))
+        return outdated_download or self._find_outdated_host(status.endpoint, certificate_key, serial)
 
     def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
         """Return the problem of the host that an endpoint's address names, if both serve the same old version.

@@ -28,6 +28,7 @@ from acme_manager.server.services.hosts.status.queries import DeploymentPage, Ho
 from acme_manager.server.services.hosts.status.row import HostRow
 
 _OUTDATED_AGENT_SEARCH_TEXT = "outdated agent"
+_STATUS_ORDER = tuple(HostDeploymentStatus)
 
 
 class HostCatalogue:
@@ -108,10 +109,9 @@ class HostCatalogue:
         index = await self.get_index(ALL_CERTIFICATES)
         key = certificate_id.key
         groups = {status: index.by_deployment.get((key, status)) for status in HostDeploymentStatus}
-        statuses = list(groups)
         page = select_page(
             list(chain.from_iterable(groups.values())),
-            lambda row: (statuses.index(row.status.deployments_by_key[key].use), row.key),
+            lambda row: get_deployment_sort_key(row, key),
             PageRequest(offset, limit, after),
         )
         return DeploymentPage(
@@ -122,6 +122,11 @@ class HostCatalogue:
             last_key=page.last_key,
             by_status={status: len(rows) for status, rows in groups.items() if rows},
         )
+
+    async def list_rows_with_certificate(self, certificate_key: str) -> Sequence[HostRow]:
+        """Return the hosts that report a certificate, in the order of `get_deployment_sort_key`."""
+        index = await self.get_index(ALL_CERTIFICATES)
+        return list(chain.from_iterable(index.by_deployment.get((certificate_key, use)) for use in _STATUS_ORDER))
 
     def list_deployments(self, certificate_id: CertificateId) -> Sequence[tuple[HostReport, HostDeployment]]:
         """Return all hosts that report a certificate, sorted by name, each with its deployment state."""
@@ -157,6 +162,11 @@ class HostCatalogue:
         """Return True if an alert key belongs to a host that is no longer known."""
         host_key = parse_host_alert_key(alert_key)
         return host_key is not None and host_key not in self._reports.all_reports()
+
+
+def get_deployment_sort_key(row: HostRow, certificate_key: str) -> SortKey:
+    """Return a host's place among the hosts of a certificate: the worst status first, then by name."""
+    return _STATUS_ORDER.index(row.status.deployments_by_key[certificate_key].use), row.key
 
 
 def _apply_filters(index: HostIndex, query: HostQuery) -> Sequence[HostRow]:

@@ -16,7 +16,9 @@ from acme_manager.domain.certificates.certificate import Certificate, certificat
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator, HostStatus
@@ -92,7 +94,8 @@ def _catalogue(
     base = make_catalogue_deps(MemoryStorage(clock), shared, clock, settings, state)
     plans = RenewalPlanner(state, settings, clock)
     hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
-    return CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts))
+    downloads = DownloadedCopies(base, CertificateFetchLog(base), reports)
+    return CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts, downloads))
 
 
 @contextmanager

@@ -1,0 +1,110 @@
+"""Lists the places where a certificate is deployed, each with its status, for the API and the web UI."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from acme_manager.common.util.paging import Page, PageRequest, SortKey, select_page
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.titles import build_host_page_url
+from acme_manager.domain.deployments.deployment import Deployment
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.health.status import Status, describe_client_copy, describe_download, describe_health
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.endpoints import list_certificate_endpoints
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.catalogue.views import CatalogueEntry
+from acme_manager.server.services.deployments.entries import (
+    build_acme_client_deployment,
+    build_endpoint_deployment,
+    build_host_deployment,
+)
+from acme_manager.server.services.hosts.status.catalogue import get_deployment_sort_key
+from acme_manager.server.services.hosts.status.evaluator import HostDeployment
+from acme_manager.server.services.hosts.status.row import HostRow
+
+_BEFORE_HOSTS = 0
+_AMONG_HOSTS = 1
+_AFTER_HOSTS = 2
+
+
+class DeploymentRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A deployment with its status. `page` is the page of a host or an endpoint, relative to `/ui/`."""
+
+    deployment: Deployment
+    status: Status
+    page: str = ""
+    on_host: HostDeployment | None = None
+
+    def has_current_version(self, certificate: Certificate) -> bool:
+        """Return True if the place has the certificate's current version."""
+        return self.deployment.serial == normalize_serial(certificate.serial)
+
+
+async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: PageRequest) -> Page[DeploymentRow]:
+    """Return a page of the places of a visible certificate, problems first. Raises InvalidRequest for a wrong cursor.
+
+    A certificate can have thousands of hosts, so only the hosts on the page are converted.
+    """
+
+    def get_sort_key(row: DeploymentRow | HostRow) -> SortKey:
+        if isinstance(row, HostRow):
+            return _AMONG_HOSTS, *get_deployment_sort_key(row, entry.key)
+        severity = row.status.severity
+        section = _BEFORE_HOSTS if severity.needs_attention else _AFTER_HOSTS
+        return section, severity.rank, row.deployment.place, row.deployment.kind.value, row.deployment.actor
+
+    hosts = await current_services().hosts.catalogue.list_rows_with_certificate(entry.key)
+    others = sorted(_iter_rows_without_agent(viewer, entry), key=get_sort_key)
+    problem_count = sum(row.status.severity.needs_attention for row in others)
+    rows: list[DeploymentRow | HostRow] = [*others[:problem_count], *hosts, *others[problem_count:]]
+    page = select_page(rows, get_sort_key, request)
+    return page.convert_rows(lambda row: _build_host_row(row, entry.certificate) if isinstance(row, HostRow) else row)
+
+
+async def mark_copy_unused(viewer: Viewer, certificate_id: CertificateId, place: str) -> None:
+    """End the reminders for a downloaded copy. The caller checks the scope. Raises NotFound and NameNotAllowed."""
+    services = current_services()
+    caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
+    certificate = services.certificates.actions.get_for_change(certificate_id, caller)
+    current_request().set_audit_subject(certificate)
+    current_request().set_audit_detail(place)
+    await services.downloads.mark_unused(certificate, " ".join(place.split()), viewer.actor)
+
+
+def _iter_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> Iterator[DeploymentRow]:
+    certificate = entry.certificate
+    now = current_services().clock.now()
+    if certificate.renewer is Renewer.CLIENT:
+        deployment = build_acme_client_deployment(certificate, now)
+        yield DeploymentRow(deployment=deployment, status=describe_client_copy(entry.condition))
+    if viewer.public:
+        return
+    for endpoint in list_certificate_endpoints(viewer, certificate.key):
+        yield _build_endpoint_row(endpoint, certificate)
+    for download in current_services().downloads.list_statuses(certificate, now):
+        yield DeploymentRow(deployment=download.deployment, status=describe_download(download))
+
+
+def _build_endpoint_row(endpoint: EndpointStatus, certificate: Certificate) -> DeploymentRow:
+    status = describe_health(endpoint.health)
+    if status.severity is Severity.QUIET:
+        gaps = [endpoint.state.error, *endpoint.state.skipped_parts]
+        status = msgspec.structs.replace(status, message=next(filter(None, gaps), ""))
+    deployment = build_endpoint_deployment(endpoint, certificate)
+    return DeploymentRow(deployment=deployment, status=status, page=endpoint.endpoint.page)
+
+
+def _build_host_row(host: HostRow, certificate: Certificate) -> DeploymentRow:
+    on_host = host.status.deployments_by_key[certificate.key]
+    return DeploymentRow(
+        deployment=build_host_deployment(host.report, on_host.installed, certificate),
+        status=Status(on_host.severity, on_host.label),
+        page=build_host_page_url(host.status.owner, host.status.name),
+        on_host=on_host,
+    )

@@ -1,0 +1,47 @@
+"""The reminders to replace the copies that people and scripts have downloaded."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
+from acme_manager.domain.deployments.deployment import PlaceKind
+from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.server.services.alerts.node_state import NodeState
+
+
+async def find_outdated_downloads(state: NodeState) -> Sequence[Problem]:
+    """Return each copy that somebody has to replace. The problems predict no outage, so each is notified once."""
+    problems = list[Problem]()
+    async for row in CooperativeIterator(state.unhealthy_rows):
+        if row.has_reason((ReasonCode.COPY_OUTDATED,)):
+            statuses = state.sources.holders.downloads.list_statuses(row.certificate, state.now)
+            problems += [_build_problem(row.certificate, status) for status in statuses if status.reminded_since]
+    return problems
+
+
+def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
+    """Return a copy's problem. A script's certificates share an alert, and so do the manual copies of a certificate."""
+    deployment = status.deployment
+    title = format_certificate_title(certificate)
+    identity = f"{certificate.owner} {certificate.ref.uid}"
+    is_script = deployment.kind is PlaceKind.SCRIPT
+    return Problem(
+        key=f"outdated copy {identity} {deployment.serial} {deployment.place.casefold()}",
+        code=status.runbook_key,
+        subject=Subject(ref=certificate.ref, resource=certificate),
+        group=f"outdated script {certificate.owner} {deployment.actor}"
+        if is_script
+        else f"outdated download {identity}",
+        names=(title,),
+        reason=f"The copy '{deployment.place}' of {title} {status.describe_version()}",
+        since=status.reminded_since,
+        escalated_at=status.reminded_since if status.state is CopyState.REVOKED else None,
+        fix=Fix(build_certificate_page_url(certificate.id, tab="deployments"), "View copies"),
+        facts=status,
+    )

@@ -1,0 +1,1 @@
+"""Derives the list of places where a certificate is deployed."""
