@@ -202,7 +202,15 @@ def test_gossip_counters_of_a_long_running_node_fit_a_phone(new_person, furnitur
 def test_every_page_is_covered(furniture: SampleData) -> None:
     checked = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
     private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
-    in_tour = {"login", "certificate-pkcs12", "cluster-forget", "acme-client-refuse", "token-limit", "install-commands"}
+    in_tour = {
+        "login",
+        "certificate-key",
+        "certificate-pkcs12",
+        "cluster-forget",
+        "acme-client-refuse",
+        "token-limit",
+        "install-commands",
+    }
     in_tour |= {"certificate-import", "certificate-automate", "csr-create", "csr", "csrs"}
     in_tour |= {
         "alert-silence",

@@ -33,7 +33,8 @@ from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.server.acme_server.lineage import extract_serial_from_ari_id
 from tests.fakes.hierarchy import make_ca, to_pem
 
-_UPPER_CA = make_ca("Memory Upper CA", make_ca("Memory Root"))  # chains have two intermediates, as at Let's Encrypt
+MEMORY_ROOT = make_ca("Memory Root")
+_UPPER_CA = make_ca("Memory Upper CA", MEMORY_ROOT)  # chains have two intermediates, as at Let's Encrypt
 
 
 class MemoryCa:

@@ -33,6 +33,7 @@ from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Scope, Token, e
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
+from acme_manager.domain.deployments.downloads import build_key_copy
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import EndpointProbeReport
@@ -353,6 +354,13 @@ async def given_imported_certificate(scene: Scene) -> None:
     await given_signed_csr(scene)
     files = [UploadedFile("chain.pem", scene.values["chain"].encode())]
     await scene.services.imports.importer.import_files(scene.plain_token, files, "", ImportOptions(name="bought"))
+
+
+async def given_downloaded_copy(scene: Scene) -> None:
+    certificate = scene.harness.state.certificates.get(f"shop/test/{DOMAIN}")
+    places = scene.services.activity.fetches.places
+    places.add_download(certificate, build_key_copy(certificate, 1, "NAS"), by="API key", at=1)
+    await places.flush()
 
 
 async def given_renewal(scene: Scene) -> None:

@@ -56,10 +56,14 @@ async def try_every_download(api, owner, certificate):
 async def test_menu_offers_the_key_or_names_the_setting():
     async with open_site() as (api, stored):
         browser = await administrator(api)
-        assert (await browser.submit((await browser.get(PAGE)).form("certificate-key"))).body == stored.private_key
+        assert (
+            await browser.submit(
+                (await browser.get(PAGE.replace("certificate?", "certificate-key?"))).form("certificate-key")
+            )
+        ).body == stored.private_key
         configure_common(api.services, admin_key_downloads=CommonConfig().admin_key_downloads)
         page = await browser.get(PAGE)
-        assert not page.has_form("certificate-key")
+        assert "certificate-key?" not in page.body
         assert "set common.admin_key_downloads: true in config.yml" in page.id("download-menu").text
         assert await try_every_download(api, "alice", CERTIFICATE) == {403}
 

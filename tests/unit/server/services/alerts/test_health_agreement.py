@@ -41,7 +41,10 @@ from tests.unit.server.web.overview.public_read import enable_public_read
 
 DAY = timedelta(days=1)
 LABELS = {"outage": "Outage", "at_risk": "At risk", "not_verified": "Not verified", "healthy": "Healthy"}
-LEVELS = {label: level for level, label in LABELS.items()} | {"Critical risk": "at_risk"}
+LEVELS = {label: level for level, label in LABELS.items()} | {
+    "Critical risk": "at_risk",
+    "Not deployed yet": "not_verified",
+}
 PARTNER = "portal.partner.test"  # in a domain without managed certificates
 SERIALS = count(0x100)
 

@@ -108,7 +108,7 @@ async def test_report_only_user_can_view_without_private_keys(scope: Scope, has_
         await site.api.services.certificates.actions.request(ALICE, certificate_params(domain="hers.example"))
         await site.come_back(await site.begin())
         page = await site.browser.get("certificate?owner=alice&issuer=test&domain=hers.example")
-        assert (page.status, page.has_form("certificate-key")) == (200, has_key)
+        assert (page.status, ("certificate-key?" in page.body)) == (200, has_key)
 
 
 async def test_owner_gets_group_permissions_and_requested_page() -> None:

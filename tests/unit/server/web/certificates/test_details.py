@@ -337,7 +337,7 @@ async def test_buttons_match_permissions() -> None:
             }
             assert links & {"update", "revoke", "delete", "file", "pkcs12"} == offered
             assert page.has_form("certificate-renew") == ("update" in offered)
-            assert page.has_form("certificate-key") == ("pkcs12" in offered)
+            assert ("certificate-key?" in page.body) == ("pkcs12" in offered)
 
 
 async def test_other_owners_certificate_is_not_found() -> None:

@@ -53,13 +53,15 @@ async def test_owner_downloads_private_key_and_it_is_audited() -> None:
     async with open_audited() as api:
         stored = await api.harness.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
-        response = await alice.submit((await alice.get(PAGE)).form("certificate-key"))
+        response = await alice.submit((await alice.get(f"certificate-key?{QUERY}")).form("certificate-key"))
         assert response.body == stored.private_key
         assert isinstance(load_pem_private_key(response.body.encode(), None), EllipticCurvePrivateKey)
         assert response.headers["Content-Disposition"] == 'attachment; filename="example.com.key"'
         assert response.headers["Cache-Control"] == "no-store"
         assert await downloads(api) == [("token t-alice-read", "alice/test/example.com", 200)]
-        combined = await alice.submit((await alice.get(PAGE)).form("certificate-key"), combined="on")
+        combined = await alice.submit(
+            (await alice.get(f"certificate-key?{QUERY}")).form("certificate-key"), combined="on"
+        )
         assert combined.body.startswith(stored.private_key)
         assert len(x509.load_pem_x509_certificates(combined.body.encode())) == 3
 
@@ -86,7 +88,7 @@ async def test_nobody_else_gets_the_private_key() -> None:
     async with open_audited() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
-        form = (await alice.get(PAGE)).form("certificate-key")
+        form = (await alice.get(f"certificate-key?{QUERY}")).form("certificate-key")
 
         async def ask(browser: Browser, address: str) -> int:
             token = (await browser.get("certificates")).form("logout").values["form_token"]
@@ -103,7 +105,7 @@ async def test_nobody_else_gets_the_private_key() -> None:
             assert await ask(browser, "certificate-pkcs12") == status
             assert (await browser.get(f"certificate-pkcs12?{QUERY}")).status == status
         assert (await alice.post("certificate-key", form.with_({"form_token": "wrong"}))).status == 403
-        assert (await alice.get(f"certificate-key?{QUERY}")).status == 405
+        assert "PRIVATE KEY" not in (await alice.get(f"certificate-key?{QUERY}")).body
 
 
 async def test_host_generated_key_is_not_offered() -> None:
@@ -111,7 +113,7 @@ async def test_host_generated_key_is_not_offered() -> None:
         await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         alice = await owner(api)
         page = await alice.get(PAGE)
-        assert not page.has_form("certificate-key")
+        assert "certificate-key?" not in page.body
         assert "created on its host" in page.id("download-menu").text
         token = page.form("logout").values["form_token"]
         named = {"owner": "alice", "issuer": "test", "domain": "example.com", "form_token": token}
