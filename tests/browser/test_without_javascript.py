@@ -40,7 +40,7 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
     page.get_by_role("link", name="Search").click()
     page.get_by_role("searchbox").fill("plian")
     page.get_by_role("button", name="Search").click()
-    page.get_by_role("link", name="plain.example.test Not verified").click()
+    page.get_by_role("link", name="plain.example.test Not deployed yet").click()
 
     with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()

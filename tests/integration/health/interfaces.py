@@ -21,7 +21,7 @@ _LEVELS_BY_LABEL = {
     "Outage": "outage",
     "Critical risk": "at_risk",
     "At risk": "at_risk",
-    "Not verified": "not_verified",
+    **dict.fromkeys(("Not verified", "Not deployed yet", "Downloaded", "Installed", "Deploying"), "not_verified"),
     "Healthy": "healthy",
 }
 _INCIDENT_TITLE = re.compile(r"\b(shop|blog|serves?|disconnected|revoked|Renewal)\b")

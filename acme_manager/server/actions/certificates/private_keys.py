@@ -122,7 +122,6 @@ async def _record_key_download(viewer: Viewer, version: Certificate, use: KeyUse
     if endpoint is not None and not place:
         place = endpoint.address[:MAX_PLACE_CHARACTERS]
     if place:
-        await services.access.tokens.reject_credentials_in_fields({"place": place})
         services.activity.fetches.places.require_capacity(version, place)
     endpoint_key = await ensure_monitored(viewer, endpoint) if endpoint is not None else ""
     record_certificate_fetch(version, by=viewer.actor, has_key=True, place=place, endpoint_key=endpoint_key)

@@ -30,14 +30,12 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
     deployment = status.deployment
     title = format_certificate_title(certificate)
     identity = f"{certificate.owner} {certificate.ref.uid}"
-    is_script = deployment.kind is PlaceKind.SCRIPT
+    shared_by = f"{certificate.owner} {deployment.actor}" if deployment.kind is PlaceKind.SCRIPT else identity
     return Problem(
         key=f"outdated copy {identity} {deployment.serial} {deployment.place.casefold()}",
         code=status.runbook_key,
         subject=Subject(ref=certificate.ref, resource=certificate),
-        group=f"outdated script {certificate.owner} {deployment.actor}"
-        if is_script
-        else f"outdated download {identity}",
+        group=f"outdated {deployment.kind} {shared_by}",
         names=(title,),
         reason=f"The copy '{deployment.place}' of {title} {status.describe_version()}",
         since=status.reminded_since,

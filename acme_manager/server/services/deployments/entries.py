@@ -83,7 +83,7 @@ def build_caller_deployment(fetch: CertificateFetch, certificate: Certificate) -
     program = "Manual download" if fetch.is_manual else fetch.program or fetch.by
     return Deployment(
         kind=PlaceKind.MANUAL_DOWNLOAD if fetch.is_manual else PlaceKind.SCRIPT,
-        place=f"{program} at {fetch.address}" if fetch.address else program,
+        place=" ".join([program, "at", *fetch.address.split()]) if fetch.address else program,
         evidence=Evidence.DOWNLOAD,
         last_seen=fetch.when,
         versions=versions,

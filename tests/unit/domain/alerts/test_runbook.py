@@ -63,6 +63,10 @@ UNTESTED = {
     **dict.fromkeys(("failed rule", "renewal blocked"), "tests/unit/server/services/alerts/test_rules.py covers it"),
     **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/server/api/test_forecast.py covers it"),
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
+    **dict.fromkeys(
+        ("outdated download", "outdated script", "unused by client"),
+        "the tests in tests/unit/server/services/deployments follow the advice",
+    ),
     "heartbeat": "tests/unit/server/services/notifications/test_heartbeat.py covers it",
     "renewal paused": "tests/unit/server/services/renewal/test_pause.py follows the advice",
     "manual renewal": "tests/unit/server/services/imports/test_reminders.py follows the advice",

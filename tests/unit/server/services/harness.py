@@ -140,6 +140,7 @@ def make_partial_deps(
     base.collections = CollectionRegistry(storage, "certificates", collection_deps)
     cluster.subscriptions.enter_context(base.collections.subscribed())
     base.is_test_copy = False
+    base.references = base.collections.references
 
     return cast("NodeDeps", base)
 

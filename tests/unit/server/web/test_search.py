@@ -122,4 +122,4 @@ async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() ->
         )
         admin = await administrator(api)
         assert shown in (await admin.get(build_certificate_page_url(issued_record.certificate))).text
-        assert hits(await admin.get(f"find?q={shown}")) == {"Certificates": ["example.com alice Not verified"]}
+        assert hits(await admin.get(f"find?q={shown}")) == {"Certificates": ["example.com alice Not deployed yet"]}

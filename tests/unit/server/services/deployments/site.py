@@ -82,7 +82,7 @@ class Site:
         for _ in range(3):
             await self.dispatcher.send_due_notifications()
             self.wait(minutes=16)
-        return [str(post) for post in self.box.posts[count:]]
+        return self.box.post_bodies[count:]
 
 
 @asynccontextmanager

@@ -231,7 +231,7 @@ async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelle
         sent = await shop.submit(form, issuer="test", domain="Bücher.PAY.example.")
         assert "Pending approval" in (await shop.follow(sent)).root.one("h1").text
         await approve_all(api)
-        assert "Not verified" in (await shop.follow(sent)).root.one("h1").text
+        assert "Not deployed yet" in (await shop.follow(sent)).root.one("h1").text
 
 
 async def test_approvals_and_audit_log_show_the_name_of_a_token():

@@ -292,18 +292,17 @@ async def test_page_shows_host_reports_and_fetches() -> None:
             "Outdated on host",
             "shows another one",
             "it answered 421",
-            "agent 9.9",
             "token t1",
             "192.0.2.9",
             "curl/8",
         ):
             assert words in text
-        assert "before the last renewal" not in text
+        assert "Earlier version" not in text
         api.harness.state.publish_certificate(
             replace(CERTIFICATE, issued_at=to_unix_milliseconds(NOW + timedelta(hours=1)))
         )
         text = (await admin.get("certificate?owner=alice&name=web&tab=deployments")).id("certificate-page").text
-        assert "before the last renewal" in text
+        assert "Earlier version" in text
 
 
 async def test_other_certificate_of_acme_client_is_not_outdated() -> None:

@@ -266,7 +266,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
         for query, expected in (
             ("deployment=expired", "valid.example Outage Expired on host 0 of 1 host in 80 days"),
             ("deployment=outdated", "failing.example At risk Outdated on host 0 of 1 host in 80 days"),
-            ("deployment=none", "unused.example Not verified Not reported in 80 days"),
+            ("deployment=none", "unused.example Not deployed yet Not reported in 80 days"),
             ("deployment=expired&columns=condition", "valid.example Outage Expired on host"),
         ):
             (row,) = (await admin.get(f"certificates?{query}")).root.one("tbody").all("tr")

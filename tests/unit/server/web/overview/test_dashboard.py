@@ -66,8 +66,8 @@ async def test_healthy_overview_shows_next_renewals() -> None:
         known = api.harness.state.certificates.records()
         for number, (title, severity) in enumerate(
             (
-                ("3 certificates are not verified on any host", "quiet"),
-                ("1 certificate is deployed; 2 certificates are not verified on any host", "quiet"),
+                ("3 certificates are valid, but not seen in use", "quiet"),
+                ("1 certificate is deployed; 2 certificates are valid, but not seen in use", "quiet"),
                 (ALL, "good"),
             )
         ):
