@@ -303,7 +303,7 @@ class CertificateAuthorizer:
     def _is_renewal_by_client(self, requested: Certificate) -> bool:
         """Return True if a client that holds its own key requests no new name."""
         existing = self.deps.state.certificates.get(requested.id.key)
-        if existing is not None and not (existing.is_key_on_server or requested.is_key_on_server):
+        if existing is not None and existing.csr and requested.csr:
             _, added = self._find_added_names(requested, existing)
             if not added:
                 return True
@@ -330,6 +330,6 @@ def _certifies_another_key(requested: Certificate, existing: Certificate) -> boo
         return False
     if requested.acme_account and requested.acme_account == existing.acme_account:
         return False  # also for a new order, which has no CSR yet
-    if requested.is_key_on_server:  # the server would generate the key, and return it to the caller
+    if not requested.csr:  # the server would generate the key, and return it to the caller
         return True
     return not existing.csr or not csrs_have_same_key(requested.csr, existing.csr)

@@ -85,7 +85,7 @@ class OrderRecord:
 
     def with_latest_csr(self, requested: Certificate) -> OrderRecord:
         """Return a copy with the CSR of the caller's latest request, if the key is the caller's."""
-        if requested.is_key_on_server:
+        if not requested.csr:
             return self
         fallback_request = (
             replace(self.fallback_request, quoted_csr=requested.quoted_csr) if self.fallback_request else None
