@@ -10,6 +10,7 @@ from typing import Any
 
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.common.errors import ApprovalPending
 from acme_manager.domain.access.approval import ApprovalParticipant
@@ -26,6 +27,7 @@ from acme_manager.domain.access.token import (
     token_to_storage_record,
 )
 from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.deployments.downloads import build_key_copy
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
@@ -207,6 +209,8 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
     if not is_healthy:
         failure = RenewalState(leaf=added.fingerprint, failures=3, error="refused", cause="dns", cure="time")
         api.harness.state.publish_renewal_state(added.key, failure)
+        outdated = replace(build_key_copy(added, 0, "NAS"), serial=f"b{number}", issued_at=0)
+        api.services.activity.fetches.places.add_download(added, outdated, by="API key", at=0)
     token_id = f"host{number}"
     shared = InstalledCertificate(issuer="test", domain=ALICE.place["domain"], fingerprint="old")
     keys = (added.key, shared.build_certificate_key(OWNER))

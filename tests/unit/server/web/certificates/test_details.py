@@ -299,7 +299,7 @@ async def test_page_shows_host_reports_and_fetches() -> None:
             assert words in text
         assert "Earlier version" not in text
         api.harness.state.publish_certificate(
-            replace(CERTIFICATE, issued_at=to_unix_milliseconds(NOW + timedelta(hours=1)))
+            replace(CERTIFICATE, serial="b", issued_at=to_unix_milliseconds(NOW + timedelta(hours=1)))
         )
         text = (await admin.get("certificate?owner=alice&name=web&tab=deployments")).id("certificate-page").text
         assert "Earlier version" in text
