@@ -115,6 +115,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 32 | host reports have `faults` and `manual_steps`, and notifications `has_all_sites`; older nodes read sentences |
 | 33 | copies of revoked certificates have `revoked_at`; older nodes would drop the field when they merge a restore |
 | 33 | the review of a restore has `is_after_rollback`; older leaders would drop the field |
+| 33 | problems of endpoints have `addresses` and `advice_key`; older leaders would drop both |
 | 33 | downloads have a `key_copy`, and the places of manual downloads are stored; older leaders would drop both |
 """
 
@@ -202,6 +203,7 @@ REPORTED_FACTS = 32
 REVOCATION_TIMES = 33
 ROLLBACK_REVIEWS = 33
 DOWNLOADED_COPIES = 33
+ENDPOINT_PROBLEM_DETAILS = 33
 NEWEST = 33
 
 RECORD_OWNER = ".acme-manager"

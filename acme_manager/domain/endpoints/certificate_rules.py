@@ -101,6 +101,7 @@ def _check_rejection(served: ServedChain) -> Iterator[EndpointProblem]:
             reason=sanitize_audit_text(reason),
             is_outage=True,
             certificate=affected.key if affected else "",
+            advice_key="revoked at endpoint" if served.is_revoked or served.verdict.has(VerdictCode.REVOKED) else "",
         )
 
 
@@ -111,12 +112,14 @@ def _check_trust(served: ServedChain) -> Iterator[EndpointProblem]:
     """
     reason = served.verdict.describe(_TRUST_CODES)
     if reason:
+        lacks_known_chain = served.managed is not None and served.verdict.has(VerdictCode.CHAIN_INCOMPLETE)
         is_root_retired = served.verdict.has(VerdictCode.ROOT_RETIRED)
         yield EndpointProblem(
             code=EndpointProblemCode.REJECTED if is_root_retired else EndpointProblemCode.UNTRUSTED,
             reason=sanitize_audit_text(reason),
             is_outage=not served.verdict.has(VerdictCode.UNKNOWN_ROOT),
             certificate=_get_record_key(served),
+            advice_key="chain at endpoint" if lacks_known_chain else "",
         )
 
 

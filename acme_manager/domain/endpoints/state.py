@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.certificates.identity import build_version_key
 from acme_manager.domain.clock_skew import should_wait_until
 
@@ -53,6 +54,8 @@ class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     is_outage: bool = False
     certificate: str = ""  # the key of the managed certificate whose health the problem affects
     since: int = 0
+    addresses: tuple[str, ...] = ()  # that have served the certificate
+    advice_key: str = ""  # the runbook entry, if a more specific entry than that of the code applies
 
     @property
     def lacks_expected_certificate(self) -> bool:
@@ -68,6 +71,8 @@ class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     @property
     def runbook_key(self) -> str:
         """The key of the entry with the title and the advice."""
+        if find_runbook_entry(self.advice_key):  # a later release may have recorded an unknown key
+            return self.advice_key
         return "expected certificate" if self.lacks_expected_certificate else self.code.value
 
 
@@ -178,7 +183,7 @@ def record_check(
     *,
     resolution_error: str = "",
 ) -> EndpointState:
-    """Return the state after a check. A failed connection neither raises nor resolves an alert until it repeats."""
+    """Return the state after a check. A failed connection raises an alert only if it repeats, and resolves none."""
     addresses = _require_known_key_types(previous, addresses)
     error = resolution_error or _describe_failure(addresses)
     problems = list(certificate_problems)
@@ -186,6 +191,7 @@ def record_check(
     interval = CHECK_INTERVAL_SECONDS
     if failures >= FAILURES_BEFORE_ALERT:
         problems.append(EndpointProblem(code=EndpointProblemCode.UNREACHABLE, reason=error))
+        problems += (problem for problem in previous.problems if _is_repair_unseen(problem, addresses))
     elif failures:
         problems += (problem for problem in previous.problems if problem.code is not EndpointProblemCode.NOT_CHECKED)
         interval = RETRY_INTERVAL_SECONDS
@@ -215,6 +221,14 @@ def mark_if_overdue(state: EndpointState, agent: str, now: int) -> EndpointState
     checker = f"the agent on {agent}" if agent else "the server"
     problem = EndpointProblem(code=code, reason=f"the check by {checker} is overdue", since=now)
     return replace(state, problems=(*state.problems, problem))
+
+
+def _is_repair_unseen(problem: EndpointProblem, addresses: Sequence[AddressResult]) -> bool:
+    """Return True if a check has got no certificate from an address that has had a problem with its certificate."""
+    if problem.code in {EndpointProblemCode.UNREACHABLE, EndpointProblemCode.NOT_CHECKED}:
+        return False
+    silent_addresses = [result.address for result in addresses if result.certificate is None]
+    return len(silent_addresses) == len(addresses) or not set(silent_addresses).isdisjoint(problem.addresses)
 
 
 def _describe_failure(addresses: Sequence[AddressResult]) -> str:

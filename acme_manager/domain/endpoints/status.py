@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.domain.endpoints.state import EndpointProblem, EndpointState
+from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
 
 _MAX_ENDPOINTS_PER_ALERT = 5
@@ -42,6 +42,13 @@ class EndpointStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         served = (certificate.managed for certificate in self.state.certificates)
         affected = (problem.certificate for problem in self.state.problems)
         return {self.endpoint.certificate, *served, *affected} - {""}
+
+    def is_deployment_of(self, certificate_key: str) -> bool:
+        """Return False if a service only sends a certificate as its default, for a name that the certificate lacks."""
+        problems = self.state.problems
+        if certificate_key in {self.endpoint.certificate, *(problem.certificate for problem in problems)}:
+            return True
+        return all(problem.code is not EndpointProblemCode.REJECTED for problem in problems)
 
 
 def evaluate_endpoint(endpoint: MonitoredEndpoint, state: EndpointState, now: datetime) -> EndpointStatus:
@@ -105,11 +112,15 @@ def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: dat
     if len(statuses) > 1:
         subject = append_owner(f"{len(statuses):,} endpoints", first.owner)
         page = build_page_url("endpoints", owner=first.owner)
+    lines = [reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]]
+    if len(health.reasons) > len(lines):
+        lines.append(f"Further problems, not listed here: {len(health.reasons) - len(lines):,}.")
+    runbook_keys = {reason.runbook_key for reason in health.reasons}
     return build_runbook_alert(
         health.reasons[0].alert_key,
-        health.reasons[0].runbook_key,
+        runbook_keys.pop() if len(runbook_keys) == 1 else code,
         subject,
-        reason=" ".join(reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]),
+        reason="\n".join(lines),
         severity=health.severity,
         since=datetime.fromtimestamp(min(starts), UTC),
         worse=max([datetime.fromtimestamp(max(starts), UTC), *outage_starts]),

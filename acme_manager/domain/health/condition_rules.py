@@ -612,6 +612,7 @@ _FIX_BY_BLOCKING_SETTING = {
     BlockingSetting.DNS_CREDENTIALS: (ConditionRemedy.DNS, "unrenewable credentials"),
 }
 _ENDPOINT_GAPS = {
+    EndpointEvidence.INSUFFICIENT: ("A monitored endpoint does not confirm the current version.", ""),
     EndpointEvidence.NOT_CHECKED: (
         "A monitored endpoint of the certificate has not been checked completely.",
         "Look at the last check of each endpoint that is not verified.",

@@ -14,7 +14,7 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason
-from acme_manager.domain.health.reasons import REASON_LABELS
+from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.domain.health.status_labels import (
     DEPLOYING_LABEL,
     ISSUED_TO_CLIENT_LABEL,
@@ -95,4 +95,8 @@ def select_main_reason(health: Health) -> HealthReason:
     """Return the reason for the earliest outage. Before an outage, an exposed key and critical reasons come first."""
     if health.level is HealthLevel.OUTAGE:
         return health.reasons[0]
-    return max(health.reasons, key=lambda reason: (reason.code == ConditionCode.KEY_DISCLOSED, reason.is_critical))
+    reasons = health.reasons
+    if health.severity is Severity.WARN and any(reason.code == ReasonCode.COPY_OUTDATED for reason in reasons):
+        # A copy expires before the outage of a later version, although the copy's reason has no time.
+        reasons = tuple(reason for reason in reasons if reason.code != ReasonCode.RENEWAL_BLOCKED)
+    return max(reasons, key=lambda reason: (reason.code == ConditionCode.KEY_DISCLOSED, reason.is_critical))

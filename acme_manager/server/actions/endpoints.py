@@ -80,7 +80,8 @@ def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[End
     registry = current_services().endpoints.registry
     statuses = () if viewer.public else registry.list_current_statuses_of_certificate(certificate_key)
     visible = (status for status in statuses if registry.is_accessible(status.endpoint, viewer.read_access))
-    return sorted(visible, key=lambda status: status.sort_key)
+    deployments = (status for status in visible if status.is_deployment_of(certificate_key))
+    return sorted(deployments, key=lambda status: status.sort_key)
 
 
 def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> CertificateId | None:

@@ -99,6 +99,7 @@ def download_certificate(
     else:
         _confirm_overwrite(session, {Path(output or ""): part}, yes=options["yes"])
     password = ""
+    fullchain = b""
     if part == "pkcs12":
         client = _choose_client_for_key(session, reference)
         password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
@@ -110,7 +111,9 @@ def download_certificate(
         content = _fetch_public_part(session.client, reference, part)
     if not to_standard_output:
         path = Path(output or "")
-        rule = build_download_rule(part, path, lambda: _fetch_public_part(session.client, reference, "leaf"), password)
+        rule = build_download_rule(
+            part, path, lambda: fullchain or _fetch_public_part(session.client, reference, "leaf"), password
+        )
         write_file(path, content, private=part in _SECRET_PARTS, rule=rule)
         session.print_result({"id": reference.id, "files": [output]}, f"Wrote {output}.")
         _print_renewal_reminder(session, reference)
@@ -160,22 +163,15 @@ def _save_pem_files(
     certificate_path = folder / f"{stem}.crt"
     key_path = folder / f"{stem}.key"
     part_by_path = {certificate_path: "fullchain", key_path: "key"}
-    has_token = _has_token_of_owner(session, reference)
-    refusal = "" if has_token else _explain_refusal_of_api_key(session.client, reference)
-    if (has_token or refusal) and not use:
-        if refusal:
-            key = b""
-            fullchain = _fetch_public_part(session.client, reference, "fullchain")
-            print_note(f"The private key is not included: {refusal}.")
-        else:
-            key, fullchain = _fetch_pair_with_token(session.token_client, reference)
-        if not key:
-            _reject_foreign_key_file(key_path, fullchain)
-            del part_by_path[key_path]
-        _confirm_overwrite(session, part_by_path, yes=yes)
-    else:  # a dry run or a declined question must not count as a download
-        _confirm_overwrite(session, part_by_path, yes=yes)
+    if use or _check_key_availability(session, reference):
+        _confirm_overwrite(session, part_by_path, yes=yes)  # a dry run or a declined question is no download
         key, fullchain = _fetch_key_and_chain(session, reference, use)
+    else:
+        key = b""
+        fullchain = _fetch_public_part(session.client, reference, "fullchain")
+        _reject_foreign_key_file(key_path, fullchain)
+        del part_by_path[key_path]
+        _confirm_overwrite(session, part_by_path, yes=yes)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -186,6 +182,16 @@ def _save_pem_files(
     names = list(map(str, part_by_path))
     session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
     _print_renewal_reminder(session, reference)
+
+
+def _check_key_availability(session: Session, reference: CertificateRef) -> bool:
+    """Return True if the private key can be downloaded. Tell an administrator why not."""
+    if _has_token_of_owner(session, reference):
+        return bool(session.client.get("/certificates/details", reference.query)["key_source"] == "server")
+    refusal = _explain_refusal_of_api_key(session.client, reference)
+    if refusal:
+        print_note(f"The private key is not included: {refusal}.")
+    return not refusal
 
 
 def _print_renewal_reminder(session: Session, reference: CertificateRef) -> None:

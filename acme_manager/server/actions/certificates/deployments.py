@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.common.util.paging import Page, PageRequest, SortKey, select_page
 from acme_manager.domain.alerts.severity import Severity
@@ -85,17 +86,37 @@ def _iter_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> Iterator[
         yield DeploymentRow(deployment=deployment, status=describe_client_copy(entry.condition))
     if viewer.public:
         return
-    for endpoint in list_certificate_endpoints(viewer, certificate.key):
-        yield _build_endpoint_row(endpoint, certificate)
+    endpoint_rows = {
+        status.endpoint.key: _build_endpoint_row(status, certificate)
+        for status in list_certificate_endpoints(viewer, certificate.key)
+    }
     for download in current_services().downloads.list_statuses(certificate, now):
-        yield DeploymentRow(deployment=download.deployment, status=describe_download(download))
+        row = DeploymentRow(deployment=download.deployment, status=describe_download(download))
+        endpoint_row = endpoint_rows.pop(download.deployment.endpoint_key, None)
+        yield row if endpoint_row is None else _merge_monitored_copy(row, endpoint_row)
+    yield from endpoint_rows.values()
+
+
+def _merge_monitored_copy(copy: DeploymentRow, endpoint: DeploymentRow) -> DeploymentRow:
+    """Return one row for a download and its address. What a handshake has shown replaces what is assumed."""
+    observed = endpoint.deployment
+    deployment = replace(
+        copy.deployment,
+        evidence=observed.evidence,
+        last_seen=observed.last_seen,
+        versions=observed.versions,
+        service=observed.place,
+        actor="",
+    )
+    is_only_reminded = copy.status.severity.needs_attention and not endpoint.status.severity.needs_attention
+    return replace(endpoint, deployment=deployment, status=copy.status if is_only_reminded else endpoint.status)
 
 
 def _build_endpoint_row(endpoint: EndpointStatus, certificate: Certificate) -> DeploymentRow:
     status = describe_health(endpoint.health)
     if status.severity is Severity.QUIET:
         gaps = [endpoint.state.error, *endpoint.state.skipped_parts]
-        status = msgspec.structs.replace(status, message=next(filter(None, gaps), ""))
+        status = replace(status, message=next(filter(None, gaps), ""))
     deployment = build_endpoint_deployment(endpoint, certificate)
     return DeploymentRow(deployment=deployment, status=status, page=endpoint.endpoint.page)
 

@@ -116,4 +116,5 @@ def _continues_script(later: CertificateFetch, earlier: CertificateFetch, certif
     if later.address == earlier.address:
         return later.key_copy.first_download_at >= earlier.at
     renewal_time = earlier.key_copy.find_renewal_time(certificate)
-    return later.by == earlier.by and renewal_time is not None and later.key_copy.first_download_at >= renewal_time
+    is_same_job = (later.by, later.program_name) == (earlier.by, earlier.program_name)
+    return is_same_job and renewal_time is not None and later.key_copy.first_download_at >= renewal_time

@@ -107,11 +107,16 @@ class EndpointCheckRecorder:
             except UNREADABLE_X509:
                 continue
             location = f" (at {address})" if len(address_by_chain) > 1 else ""
-            problems += (replace(problem, reason=problem.reason + location) for problem in chain_problems)
+            addresses = tuple(probed.address for probed in report.addresses if probed.chain == pem)
+            problems += (
+                replace(problem, reason=problem.reason + location, addresses=addresses) for problem in chain_problems
+            )
         if results and endpoint.certificate and self._deps.state.certificates.get(endpoint.certificate) is None:
             problems.append(build_missing_certificate_problem(endpoint.certificate))
         if self._registry.endpoints.get(endpoint.key) != endpoint:
             return
+        if self._deps.ring.get_data_format() < formats.ENDPOINT_PROBLEM_DETAILS:
+            problems = [replace(problem, addresses=(), advice_key="") for problem in problems]
         if self._deps.ring.get_data_format() < formats.LEAKED_VERSIONS:
             problems = list(map(_convert_for_older_nodes, problems))
         previous = self._registry.states.get(endpoint.key) or EndpointState()

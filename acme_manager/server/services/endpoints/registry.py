@@ -163,6 +163,7 @@ class EndpointRegistry:
     def verify_certificate(self, certificate: Certificate) -> EndpointEvidence:
         """Return what a certificate's endpoints show about the deployment of its current version."""
         statuses = self.list_statuses_of_certificate(certificate.key)
+        statuses = [status for status in statuses if status.is_deployment_of(certificate.key)]
         if not statuses:
             return EndpointEvidence.NONE
         if not all(status.state.is_complete for status in statuses):

@@ -64,7 +64,7 @@ UNTESTED = {
     **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/server/api/test_forecast.py covers it"),
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
     **dict.fromkeys(
-        ("outdated download", "outdated script", "unused by client"),
+        ("outdated download", "outdated script", "unused by client", "revoked at endpoint", "chain at endpoint"),
         "the tests in tests/unit/server/services/deployments follow the advice",
     ),
     "heartbeat": "tests/unit/server/services/notifications/test_heartbeat.py covers it",

@@ -135,10 +135,11 @@ GETS: Mapping[str, Get] = {
     "ui_certificate_changes.show_update_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_certificate_changes.show_revoke_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_certificate_changes.show_delete_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
-    "ui_certificate.download_certificate_pem": Get(
+    "ui_certificate_downloads.download_certificate_pem": Get(
         who=Role.SCOPED, query=_PLAIN | {"part": "leaf"}, about_one=True, html=False
     ),
-    "ui_certificate.show_pkcs12_password_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
+    "ui_certificate_downloads.show_pkcs12_password_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
+    "ui_certificate_downloads.show_key_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
     "ui_certificate.show_revoke_earlier_versions_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_operations.show_bulk_operations_page": Get(who=Role.ADMIN),
     "ui_acme_clients.show_pending_acme_clients": Get(who=Role.ADMIN),
@@ -222,6 +223,7 @@ POSTS: Mapping[str, Post] = {
     ),
     "ui_certificate_changes.submit_update_certificate": Post(who=Role.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
     "ui_certificate_changes.show_certificate_update_preview": Post(who=Role.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
+    "ui_certificate_downloads.submit_forget_copy": Post(who=Role.SCOPED, fields=_PLAIN | {"place": "NAS"}),
     "ui_certificate.submit_pause_renewal": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate.submit_resume_renewal": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate.submit_renew_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
@@ -275,8 +277,10 @@ POSTS: Mapping[str, Post] = {
     "ui_operations.submit_pause_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}"}),
     "ui_operations.submit_resume_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}"}),
     "ui_operations.submit_abort_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}", "typed": "abort"}),
-    "ui_certificate.download_private_key": Post(who=Role.SCOPED, fields=_PLAIN),
-    "ui_certificate.download_pkcs12": Post(who=Role.SCOPED, fields=_PLAIN | {"password": "a password of some length"}),
+    "ui_certificate_downloads.download_private_key": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_certificate_downloads.download_pkcs12": Post(
+        who=Role.SCOPED, fields=_PLAIN | {"password": "a password of some length"}
+    ),
 }
 
 ELSEWHERE = frozenset(

@@ -11,7 +11,7 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
-from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
@@ -112,7 +112,11 @@ class DeploymentCauses:
         if code not in _OLD_VERSION_SYMPTOMS:
             return ""
         outdated_download = self._downloads.get((status.endpoint.key, normalize_serial(serial)))
-        return outdated_download or self._find_outdated_host(status.endpoint, certificate_key, serial)
+        cause = outdated_download or self._find_outdated_host(status.endpoint, certificate_key, serial)
+        if not cause and code == EndpointProblemCode.EXPIRING:
+            group = build_endpoint_alert_key(EndpointProblemCode.OUTDATED, status.endpoint.owner)
+            return self._installation.find_active(f"{group} {status.endpoint.key}")
+        return cause
 
     def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
         """Return the problem of the host that an endpoint's address names, if both serve the same old version.

@@ -85,6 +85,7 @@ async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failu
         await site.renew()
         await site.download(place="NAS")
         assert await check_and_list_titles() == [f"Outdated certificate at 127.0.0.1:8443 as {DOMAIN}"]
+        assert await site.list_places() == {"NAS": "At risk"}
 
 
 async def test_advice_works_in_the_web_ui():
@@ -108,6 +109,9 @@ async def test_advice_works_in_the_cli(tmp_path):
     async with open_site() as site, serving(site.api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_TOKEN": site.token["Authorization"].split()[1]}
         await site.create()
+        assert (await run_cli("certificate", "download", "www", "--dry-run", environ=environ)).exit_code == 0
+        await site.services.activity.fetches.flush()
+        assert await site.list_places() == {}
         await site.download(place="NAS")
         for command, *options in (["download", "-o", str(tmp_path)], ["forget-copy"]):
             await site.renew()
@@ -149,6 +153,16 @@ async def test_script_that_fetches_each_version_in_time_causes_no_alert(change):
             }
             await site.fetch(**{name: value for name, value in changed.items() if name == change})
             site.wait(days=7)
+
+
+async def test_trying_the_token_elsewhere_does_not_hide_a_dead_script():
+    async with open_site() as site:
+        await site.create()
+        await site.fetch(program="wget/1")
+        await site.renew()
+        site.wait(days=80)
+        await site.fetch(address="192.0.2.2")
+        assert list((await site.list_places()).values()) == ["Copy outdated", "Downloaded"]
 
 
 @pytest.mark.parametrize("reuses_key", [False, True])

@@ -7,6 +7,8 @@ from collections import Counter
 
 import pytest
 
+from acme_manager.common.tls_probe.starttls import TlsUnavailable
+from acme_manager.domain.certificates.keys import split_chain
 from acme_manager.domain.times import format_rfc3339
 from tests.support.admin_cli import run_cli
 from tests.unit.server.api.harness import ADMIN
@@ -123,3 +125,40 @@ async def test_all_interfaces_agree(kind, event):
         notifications = await site.notify()
         assert bool(notifications) == bool(alerts), notifications
         assert all(DOMAIN in text or site.name in text for text in notifications)
+
+
+@pytest.mark.parametrize("fault", ["revoked", "no chain"])
+async def test_observed_failure_ends_only_when_its_address_is_seen_repaired(fault):
+    async with open_site() as site:
+        place = Endpoint(site)
+        servers = site.network.servers
+
+        async def check_repeatedly():
+            for _ in range(4):
+                site.wait(hours=1)
+                await place.show_activity()
+            return (await site.read_details())["health"]
+
+        await place.create()
+        if fault == "revoked":
+            await place.revoke()
+        else:
+            servers["127.0.0.1"] = split_chain(site.chain)[0]
+        await place.install(2)
+        advice = (await check_repeatedly())["reasons"][0]["remedy"]
+        assert ("Replace the revoked" if fault == "revoked" else "whole chain") in advice
+        for address in servers:
+            servers[address] = TlsUnavailable("no answer: Connection refused")
+            assert (await check_repeatedly())["level"] == "outage"
+        await place.install(1)
+        assert (await check_repeatedly())["level"] == "not_verified"  # the other address is still down
+
+
+async def test_default_certificate_is_not_deployed_for_another_name():
+    async with open_site() as site:
+        place = Endpoint(site)
+        await place.create()
+        await site.send("POST", "endpoints", {"owner": "alice", "address": "nas.example.com"}, status=201)
+        await place.show_activity()
+        assert await site.list_places() == {f"{DOMAIN}:443": "Healthy"}
+        assert (await site.read_details())["health"]["level"] == "healthy"
