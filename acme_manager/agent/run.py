@@ -163,6 +163,7 @@ class AgentRunner:
     delivery_scheduler: DeliveryPassScheduler = attrs.field(factory=DeliveryPassScheduler)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
+    unconfigured_identity: str = ""  # not verified, because `setup` has yet to configure the web server
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
@@ -524,7 +525,7 @@ class AgentRunner:
         context = prepared.context
         verification = await self.verifier.verify_deployments(
             context.config,
-            prepared.identities_to_verify,
+            [identity for identity in prepared.identities_to_verify if identity != self.unconfigured_identity],
             context.server_time,
             changed=deployed,
             failed_reloads=prepared.failed_commands,

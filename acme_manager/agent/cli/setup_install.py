@@ -192,7 +192,8 @@ def _is_agent_service_enabled() -> bool:
 def _install_files(plan: HostSetupPlan, host: HostEnroller) -> None:
     """Have the agent install the certificate's files. Raises Conflict."""
     write_config_file_atomically(host.places.config, plan.initial_config.encode())
-    outcome = host.run_agent_once()
+    is_new = not any(file.exists() for file in plan.entry.files)  # so no site can serve the certificate yet
+    outcome = host.run_agent_once(plan.entry.identity if is_new else "")
     installed = _find_server_certificate(outcome, plan.entry.identity)
     if installed and installed.key != plan.entry.certificate_key:
         raise Conflict(
@@ -267,8 +268,8 @@ def _print_dry_run(plan: HostSetupPlan, places: AgentInstallation) -> None:
 def _print_manual_steps(plan: HostSetupPlan) -> None:
     assert plan.server is not None
     kind = plan.server.kind
-    print(f"\nTo configure {kind.name} yourself, use these lines in the site, or in the template that generates it:")
-    print(indent(kind.lines.format(*plan.certificate.paths), "    "))
+    print(f"\nTo configure {kind.name} yourself, use these lines in the name's TLS site, or in its template:")
+    print(indent(plan.server.certificate_lines.format(*plan.certificate.paths), "    "))
     print(f"Then reload {kind.name}, and verify the result with `sudo acme-manager-client status`.")
     print(f"If you remove the cause instead, run `{_RETRY_COMMAND}`.")
     print(f"If this host needs no site for these names, run `{_RETRY_COMMAND} -web-server={NO_WEB_SERVER}`.")

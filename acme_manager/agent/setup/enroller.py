@@ -92,11 +92,12 @@ class HostEnroller:
             pull_only = self._read_agent_flags(dict(os.environ)).pull_only
         return trio.run(choose_enrolled_entry, self.places.load_config(pull_only=pull_only), enrollment)
 
-    def run_agent_once(self) -> AgentRunResult:
-        """Run the agent once with this host's configuration, and return the result."""
+    def run_agent_once(self, unconfigured_identity: str = "") -> AgentRunResult:
+        """Run the agent once with this host's configuration, without verifying `unconfigured_identity`."""
         environ = dict(os.environ)
         flags = self._read_agent_flags(environ)
-        return trio.run(AgentRunner.from_flags(flags, environ, create_metrics_registry("client")).plan_and_apply)
+        runner = AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
+        return trio.run(attrs.evolve(runner, unconfigured_identity=unconfigured_identity).plan_and_apply)
 
     def _read_agent_flags(self, environ: dict[str, str]) -> AgentFlags:
         """Return the flags of the agent's service, and add the service's variables to `environ`."""

@@ -50,11 +50,15 @@ def list_name_results(plan: HostSetupPlan, confirmed: Collection[NameOutcome]) -
     names = dict.fromkeys([*new.names, *plan.change.left_out])
     names |= dict.fromkeys(name for name, outcomes in outcomes_by_name.items() if outcomes[0].is_configured)
     wildcards_in_use = {get_covering_wildcard(name) for name in names if "*" not in name}
+    # Many hosts share a wildcard certificate, so neither the wildcard nor its apex needs a site on this host.
+    spare_names = {
+        spare for name in wildcards_in_use.intersection(new.names) for spare in (name, name.removeprefix("*."))
+    }
     results = []
     for name in names:
         result = _judge_name(name, outcomes_by_name[name], plan, plan.server.kind.name, confirmed)
         has_site = name in plan.change.left_out or any(outcome.is_configured for outcome in outcomes_by_name[name])
-        if has_site or name not in wildcards_in_use or result.status is NameStatus.SERVED:
+        if has_site or name not in spare_names or result.status is NameStatus.SERVED:
             results.append(result)
     return results
 

@@ -114,6 +114,14 @@ def read_haproxy_sites(
     return sites
 
 
+def list_plain_only_names(files: ConfigFiles, path: Path) -> Iterator[str]:
+    """Yield the routed names of the frontends that have neither TLS nor a redirect. Raises WebConfigUnreadable."""
+    for section in list_enabled_sections(_read_sections(files, [path])):
+        words = {word for line in section.children for word in line.words}
+        if "bind" in words and words.isdisjoint({"ssl", "redirect"}):
+            yield from (rule.name for rule in _list_host_rules(files, section.children, Path("/")))
+
+
 def list_enabled_sections(sections: Iterable[Directive]) -> Iterator[Directive]:
     """Yield the sections, without the proxies that are `disabled`, directly or through their `defaults`."""
     disabled_by_defaults: dict[str, bool] = {}  # by name; the empty name stands for the latest `defaults`

@@ -7,6 +7,7 @@ import trio
 
 from acme_manager.agent import new_host
 from acme_manager.agent.verification import services
+from acme_manager.agent.verification.coverage import select_unserved_names
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -84,11 +85,19 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
         prober = services.LocalServiceProber()
         observations = await prober.probe_services(installed)
         assert not prober.gaps
+        left_out = ["shop.example.test", "new.example.test", "removed.test"]
+        assert select_unserved_names(left_out, wildcard, observations["wild"]) == {"new.example.test"}
         served = {observation.name: observation.is_current for observation in observations["wild"]}
         if kind == "apache2":  # the site without TLS directives gets the default site's certificate
             assert served.pop("plain.example.test") is False
         assert served == {"shop.example.test": True, "*.example.test": True}
         assert not await prober.have_services_changed()
+
+        if kind == "haproxy":  # a QUIC address is no gap
+            with (tmp_path / "config").open("a") as config:
+                config.write(f"  bind quic4@127.0.0.1:{port} ssl crt wild.pem\n")
+            await prober.probe_services(installed)
+            assert not prober.gaps
 
         (tmp_path / "config").unlink()
         assert await prober.have_services_changed()

@@ -302,6 +302,7 @@ def _get_ssl_module_to_enable() -> str:
 
 WEB_SERVER = WebServerDriver(
     kind=APACHE,
+    certificate_lines=APACHE.lines,
     program="apachectl",
     process_names=["apache2", "httpd"],
     test_command=CONFIG_TEST_COMMANDS["apache"],

@@ -33,6 +33,7 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
     expand_crt_path,
     list_enabled_sections,
+    list_plain_only_names,
     parse_bind_addresses,
     parse_haproxy_config,
     parse_lines,
@@ -44,7 +45,7 @@ from acme_manager.agent.web_config.model import (
     Site,
     list_arguments,
 )
-from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.service_snippets import HAPROXY
 
 CONFIG = HAPROXY_CONFIG
@@ -180,6 +181,15 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     targets = targets or list(binds)
     if _read_lines(files, "crt-store") or list_arguments(_read_lines(files, "frontend", "listen"), "ssl-f-use"):
         raise WebServerRefused(f"{CONFIG} loads certificates with `crt-store` or `ssl-f-use`")
+    routed = {name for bind in targets for name in bind.site.names}
+    plain_names = filter(new.match, list_plain_only_names(files, CONFIG) if routed else ())
+    left_out = {
+        name: "only a frontend without TLS has a rule for the name"
+        for name in plain_names
+        if not is_name_covered(routed, name)
+    }
+    if left_out.keys() >= set(new.names):
+        return WebServerConfigChange(edits=(), left_out=left_out)
     replacements: list[Replacement] = []
     previous: list[SiteCertificate] = []
     for bind in targets:
@@ -191,7 +201,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     edits = _add_precedence_filters(build_file_edits({CONFIG: replacements}), new)
     for before, after in zip(binds, _read_binds(PlannedConfigFiles(edits), new), strict=True):
         _require_list_options_kept(before, after)
-    return WebServerConfigChange(edits=edits, previous=previous)
+    return WebServerConfigChange(edits=edits, previous=previous, left_out=left_out)
 
 
 def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
@@ -321,6 +331,7 @@ def _format_filters(entry: _Entry, excluded: Collection[str]) -> str:
 
 WEB_SERVER = WebServerDriver(
     kind=HAPROXY,
+    certificate_lines="crt {0}  # in the `bind` line; with a crt-list or crt-store, put the file there instead",
     program="haproxy",
     process_names=["haproxy"],
     test_command=CONFIG_TEST_COMMANDS["haproxy"],

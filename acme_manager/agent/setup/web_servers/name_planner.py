@@ -86,7 +86,8 @@ class NamePlanner:
                 and not (site.http_addresses and self._new.file in site.certificate_files)
             ]
             return serving or content_sites
-        if serving or self._has_site_below(name):
+        is_spare_apex = f"*.{name}" in self._new.names and not own_sites and self._has_site_below(f"*.{name}")
+        if serving or is_spare_apex or self._has_site_below(name):
             return serving
         return self._choose_default_sites(name, own_sites)
 

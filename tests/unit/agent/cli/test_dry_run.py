@@ -105,7 +105,7 @@ def prepare_setup(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", enroll)
-    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: AgentRunResult())
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: AgentRunResult())
 
 
 def prepare_upgrade(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

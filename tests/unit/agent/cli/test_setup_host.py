@@ -99,7 +99,7 @@ def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyP
     site = tmp_path / "site"
     use_nginx_site(monkeypatch, site)
     monkeypatch.setattr(change, "run_host_command", lambda _: "")
-    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: AgentRunResult())
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: AgentRunResult())
     monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, enrollment: enrollment)
     return site
 
@@ -125,7 +125,7 @@ def test_summary_says_who_renews_the_certificate(
     certificate = Certificate(owner="alice", name="shop", imported=imported, expires="2031-05-06 07:08:09 +0000 UTC")
     step = CertificatePlanInput(identity="shop", server_certificate=certificate).make_keep_step("up to date")
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=step)])
-    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: outcome)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
     monkeypatch.setattr(setup_install, "run_host_command", lambda _: "")
     assert f"is installed and {promise};" in setup("-web-server=none")[1]
@@ -384,7 +384,7 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
         "submit_enrollment_token",
         lambda *_: HostEnrollment("a", ["a.test"], {"issuer": "le", "domain": "a.test"}, "t"),
     )
-    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: AgentRunResult(problems=["no server answered"]))
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: AgentRunResult(problems=["no server answered"]))
     code, output = setup("-yes")
     assert (code, site.read_text()) == (1, "server { listen 80; }\n")
     assert output.splitlines()[-2] == "no server answered"
@@ -464,7 +464,7 @@ def test_setup_fails_if_the_agent_installs_another_certificate(
     offer(monkeypatch, tmp_path, "www", "ECDSA")
     subject = CertificatePlanInput(identity="www", server_certificate=Certificate(owner="alice", name="old"))
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=subject.make_keep_step("up to date"))])
-    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda _: outcome)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
     code, output = setup("-web-server=none")
     assert code == 1
     assert "installs alice/old instead of alice/www" in output
@@ -538,3 +538,17 @@ def test_host_can_be_retired_after_certificates_were_merged(
     assert nginx_site.read_text() == own_edit + original
     assert places.config.exists() == places.token.exists() == bool(own_edit)
     assert not places.undo_records.exists()
+
+
+def test_apex_of_a_shared_wildcard_needs_no_site(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_certificate(tmp_path / "b.pem", "ECDSA", ["b.test"])
+    others = "server { listen 80; }\nserver { listen 443 ssl; server_name b.test; ssl_certificate b.pem; }\n"
+    nginx_site.write_text(others + "server { listen 80; server_name www.a.test; }\n")
+    offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    enrollment = replace(HostEnroller.submit_enrollment_token(), names=["*.a.test", "a.test"])
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+    code, output = setup("-yes")
+    assert (code, nginx_site.read_text().startswith(others)) == (0, True)
+    assert output.endswith("is installed.\n  www.a.test: served by nginx on port 443\n")

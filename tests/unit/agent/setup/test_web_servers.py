@@ -80,6 +80,9 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     config.write_text('crt-store web\n  load crt a.pem\nfrontend web\n  bind :443 ssl crt "@web/a.pem"\n')
     with pytest.raises(WebServerRefused, match="crt-store"):
         plan(haproxy, ["www.example.com"], [str(old)])
+    frontend = "frontend {0}\n  bind {1}\n  use_backend {0} if {{ hdr(host) {0}.test }}\n"
+    config.write_text(frontend.format("a", f":443 ssl crt {tmp_path}/both") + frontend.format("b", ":80"))
+    assert list(plan(haproxy, ["a.test", "b.test"], [str(new)]).left_out) == ["b.test"]
     config.write_text("backend a\n  server a 127.0.0.1:1\n")
     with pytest.raises(WebServerRefused, match="no `bind`"):
         plan(haproxy, ["www.example.com"], [str(old)])
