@@ -88,6 +88,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
                 trust=trust,
                 interruption=interruption,
                 accepts_rejection=flags.force or bool(rejections),
+                stays_stopped=not WEB_SERVERS[name].is_running,
                 unused_modules=[module for setup in metadata for module in setup.modules],
             )
             comparisons.append(_revert_web_server(transaction))

@@ -42,6 +42,7 @@ class WebServerTransaction:
     interruption: Interruption
     new_file: Path | None = None
     accepts_rejection: bool = False
+    stays_stopped: bool = False  # the web server is not running, and reads its files when it starts
     unused_modules: Sequence[str] = ()  # of Apache, to disable unless a site uses TLS
 
     def run(self) -> ComparisonResult:
@@ -84,7 +85,13 @@ class WebServerTransaction:
             run_host_command(["a2enmod", "-q", self.change.module])
         if self.unused_modules and not has_apache_tls_site():
             disable_apache_modules(self.unused_modules)
-        self.server.test_and_reload()
+        self._load_files(RELOAD_IF_RUNNING)
+
+    def _load_files(self, systemctl_verb: str) -> None:
+        if self.stays_stopped:
+            self.server.test_configuration()
+        else:
+            self.server.test_and_reload(systemctl_verb)
 
     def _require_success(self, result: ComparisonResult, *, was_listening: bool) -> None:
         self.interruption.check()
@@ -112,7 +119,7 @@ class WebServerTransaction:
             disable_apache_modules(list_enabled_apache_modules() - modules)
             for module in sorted(modules - list_enabled_apache_modules()):
                 run_host_command(["a2enmod", "-q", module])
-            self.server.test_and_reload("reload-or-restart" if was_listening else RELOAD_IF_RUNNING)
+            self._load_files("reload-or-restart" if was_listening else RELOAD_IF_RUNNING)
         except HostCommandFailed as error:
             problems.append(str(error))
         problems += trio.run(comparison.find_unrestored_sites)

@@ -214,9 +214,13 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
         require_writable_only_by_root(self.kind.name, sorted(paths))
 
+    def test_configuration(self) -> None:
+        """Have the web server validate its configuration. Raises HostCommandFailed."""
+        run_host_command(self.test_command)
+
     def test_and_reload(self, systemctl_verb: str = RELOAD_IF_RUNNING) -> None:
         """Validate the configuration, and reload the web server. Raises HostCommandFailed."""
-        run_host_command(self.test_command)
+        self.test_configuration()
         run_host_command(self.build_reload_command(systemctl_verb))
 
 

@@ -357,7 +357,7 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     site.write_text("changed, new")
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     monkeypatch.setattr(WebServerDriver, "is_running", True)
-    monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda _: applied.append(site.read_text()))
+    monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: applied.append(site.read_text()))
     use_nginx_site(monkeypatch, site)
     assert "Revert them manually" in setup("-undo", "-yes")[1]
     site.write_text("old;")
@@ -552,3 +552,16 @@ def test_apex_of_a_shared_wildcard_needs_no_site(
     code, output = setup("-yes")
     assert (code, nginx_site.read_text().startswith(others)) == (0, True)
     assert output.endswith("is installed.\n  www.a.test: served by nginx on port 443\n")
+
+
+def test_undo_does_not_reload_a_stopped_web_server(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nginx_site.write_text("server { listen 80; }\n")
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("-yes")[0] == 0
+    commands = []
+    monkeypatch.setattr(change, "run_host_command", commands.append)
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    monkeypatch.setattr(WebServerDriver, "is_running", False)
+    assert (setup("-undo", "-yes")[0], commands) == (0, [["nginx", "-t"]])
