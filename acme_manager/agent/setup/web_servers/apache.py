@@ -210,7 +210,9 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             return
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
-        if names != site.names:
+        # Apache would use the port or scheme of a plain site's ServerName in the copy's redirects.
+        has_plain_port = not site.tls_addresses and ":" in "".join(list_arguments(block.children, "servername"))
+        if names != site.names or has_plain_port:
             new_body = self._set_names(new_body, block, names)
         yield self._place_copy(f"{start_tag}{new_body}</VirtualHost>\n", site, names)
 

@@ -150,7 +150,9 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, control_program: str
 ) -> None:
     site, config = tmp_path / "site.conf", tmp_path / "apache2.conf"
-    site.write_text("# site\n<VirtualHost *:80>\n\tServerName www.example.com\n\tDocumentRoot /tmp\n</VirtualHost>\n")
+    site.write_text(
+        "# site\n<VirtualHost *:80>\n\tServerName www.example.com:80\n\tDocumentRoot /tmp\n</VirtualHost>\n"
+    )
     modules = "".join(
         f"LoadModule {name}_module {MODULES.format(name)}\n"
         for name in ("mpm_event", "authz_core", "socache_shmcb", "ssl")
@@ -178,7 +180,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     assert (first.check, first.module) == ("127.0.0.1:443", "")
     applied(first)
     assert site.read_text().startswith(before)
-    assert f"<VirtualHost *:443>\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
+    assert f"<VirtualHost *:443>\n\tServerName www.example.com\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
     run([control_program, "-t"])
     assert not plan(apache, ["www.example.com"], files).edits
     applied(plan(apache, ["www.example.com"], others))
