@@ -24,7 +24,7 @@ SHOP = {"owner": "alice", "issuer": "pebble", "domain": "www.example.test"}
 OTHER_NAMES = ("shop.example.test", "xn--bcher-kva.example.test")
 NOWHERE = {"owner": "alice", "issuer": "pebble", "domain": "www.nowhere.example"}  # no server has this zone
 
-ISSUED_HEADING = re.compile(r"Not deployed yet\s*$")  # of a certificate without hosts, once its order has ended
+ISSUED_HEADING = re.compile(r"(Not deployed yet|No known deployment|Downloaded)\s*$")  # once an order has ended
 PROTECTED = "pay.example.test"
 _APPROVED = "api.pay.example.test"
 STRANGER = make_certificate("old.example.test", "old.example.test", by="Old CA")

@@ -372,6 +372,8 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
         sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
         remedy = ConditionRemedy.HOSTS
         advice = load_runbook_entries()["client"].advice
+        if inputs.attempt is not None and inputs.attempt.error:
+            advice = append_error(f"{advice} The client's last order failed.", inputs.attempt.error)
     runbook_key = "client" if inputs.has_acme_client else "late"
     is_uncertain = inputs.client_activity is ClientActivity.UNKNOWN and not inputs.has_evidence_of_use
     return CertificateCondition(
@@ -456,12 +458,15 @@ def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> Certificat
     if not inputs.hold_reason or inputs.is_renewed_manually:
         return None
     sentence = f"Automatic renewal is on hold: {inputs.hold_reason}."
+    advice = load_runbook_entries()["held"].advice
+    if inputs.has_acme_client and not inputs.awaits_revocation:  # the operation waits for the client
+        advice = "Make the ACME client renew now with a new key, for example with `certbot renew --force-renewal`."
     return CertificateCondition(
         code=ConditionCode.HELD,
         severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
         remedy=ConditionRemedy.OPERATION,
-        advice=load_runbook_entries()["held"].advice,
+        advice=advice,
         runbook_key="held",
     )
 

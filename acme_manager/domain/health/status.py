@@ -75,7 +75,8 @@ def choose_unverified_label(inputs: ConditionInputs, condition: CertificateCondi
         return ISSUED_TO_CLIENT_LABEL
     if inputs.downloads:
         return CopyState.CURRENT.value
-    return "Imported" if inputs.is_renewed_manually else "Not deployed yet"
+    may_have_been_deployed = inputs.was_renewed or inputs.is_renewed_manually
+    return "No known deployment" if may_have_been_deployed else "Not deployed yet"
 
 
 def describe_download(download: DownloadStatus) -> Status:

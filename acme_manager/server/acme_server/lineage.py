@@ -20,6 +20,7 @@ import trio
 
 from acme_manager.common.errors import CertificateNotFound, EditConflict, Unavailable
 from acme_manager.common.ports.clock import Clock
+from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.audit.actions import DELETE_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer
@@ -31,6 +32,7 @@ from acme_manager.domain.certificates.issued import (
 )
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id as id_of
 from acme_manager.domain.certificates.names import Identifier, collect_certificate_names
+from acme_manager.domain.deployments.assumed import compute_expected_order_time
 from acme_manager.domain.deployments.downloads import LAPSE_PERIOD
 from acme_manager.domain.renewal.plan import compute_acme_client_due_time, get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
@@ -234,6 +236,21 @@ class CertificateNameResolver:
             if fetch.by.endswith(f" {certificate.acme_account}"):
                 return fetch.address, _strip_program_version(fetch.program)
         return None
+
+
+async def record_refused_renewal(
+    services: Services, state: ClusterState, account: AcmeAccount, names: Sequence[Identifier], error: str
+) -> None:
+    """Record a refused order with the due certificates whose names it has, which shows that their client needs them."""
+    requested_names = {name.value for name in names}
+    accounts = await services.acme_clients.list_accounts([account.id])
+    keys = (key for summary in accounts for key in summary.certificates)
+    async for certificate in CooperativeIterator(filter(None, map(state.certificates.get, keys))):
+        if not collect_certificate_names(certificate.domain, certificate.san) <= requested_names:
+            continue
+        validity = get_validity_period(certificate)
+        if validity is not None and compute_expected_order_time(validity) <= services.clock.now():
+            services.activity.attempts.record_refusal(certificate, error)
 
 
 def _get_owner_and_names(certificate: Certificate) -> tuple[str, frozenset[str]]:

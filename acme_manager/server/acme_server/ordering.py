@@ -68,7 +68,11 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore, build_not_approved_problem
 from acme_manager.server.acme_server.ca_metadata import CA_QUERY_TIMEOUT_SECONDS, CaMetadataSource
 from acme_manager.server.acme_server.jws import decode_base64url, public_key_to_canonical_jwk
-from acme_manager.server.acme_server.lineage import CertificateNameResolver, extract_serial_from_ari_id
+from acme_manager.server.acme_server.lineage import (
+    CertificateNameResolver,
+    extract_serial_from_ari_id,
+    record_refused_renewal,
+)
 from acme_manager.server.acme_server.orders import AcmeOrderTable
 from acme_manager.server.acme_server.problems import (
     ACME_ERROR_PREFIX,
@@ -195,6 +199,24 @@ class AcmeOrderService:
         await self.services.certificates.actions.wait_until_all_current()
         token = self.require_authorized_token(account, Scope.CREATE)
         names = parse_order_identifiers(payload.get("identifiers"))
+        try:
+            return await self._create_order(account, token, issuer, names, payload, client=client, address=address)
+        except (AcmeProblem, NameNotAllowed) as error:
+            refusal = error
+        await record_refused_renewal(self.services, self.state, account, names, str(refusal))
+        raise refusal
+
+    async def _create_order(
+        self,
+        account: AcmeAccount,
+        token: Token,
+        issuer: str,
+        names: Sequence[Identifier],
+        payload: Mapping[str, Any],
+        *,
+        client: str,
+        address: str,
+    ) -> AcmeOrder:
         account = replace(account, owner=token.username)  # the token's username may have changed
         profile = _get_optional_string(payload, "profile")
         replaces = _get_optional_string(payload, "replaces")

@@ -21,7 +21,10 @@ _LEVELS_BY_LABEL = {
     "Outage": "outage",
     "Critical risk": "at_risk",
     "At risk": "at_risk",
-    **dict.fromkeys(("Not verified", "Not deployed yet", "Downloaded", "Installed", "Deploying"), "not_verified"),
+    **dict.fromkeys(
+        ("Not verified", "Not deployed yet", "No known deployment", "Downloaded", "Installed", "Deploying"),
+        "not_verified",
+    ),
     "Healthy": "healthy",
 }
 _INCIDENT_TITLE = re.compile(r"\b(shop|blog|serves?|disconnected|revoked|Renewal)\b")

@@ -100,7 +100,7 @@ _PLACE_COLUMNS: Columns = {
     "Place": "place",
     "Status": format_status,
     "Expires": lambda place: format_relative_time(place["expires_at"]),
-    "Replaced by": "replaced_by",
+    "Replaced by": lambda place: place["replaced_by"].replace("acme_client", "ACME client"),
     "Evidence": lambda place: place["last_seen"] and f"{place['evidence']} {format_relative_time(place['last_seen'])}",
 }
 _VERSION_COLUMNS: Columns = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Mapping
@@ -97,6 +98,7 @@ def download_certificate(
     if to_standard_output:
         end_if_dry_run(session, f"Print the part '{part}' of {reference.label}")
     else:
+        _require_writable(Path(output or ""))
         _confirm_overwrite(session, {Path(output or ""): part}, yes=options["yes"])
     password = ""
     fullchain = b""
@@ -145,6 +147,12 @@ def _build_key_use(part: str | None, place: str | None, address: str | None) -> 
     if use and part is not None and part not in _SECRET_PARTS:
         raise InvalidInput("--place and --monitor need a download with the private key", "Remove --part.")
     return use
+
+
+def _require_writable(path: Path) -> None:
+    """Raise InvalidInput before the download, because a download ends the reminder for its place."""
+    if not path.exists() and not os.access(path.parent, os.W_OK):
+        raise InvalidInput(f"can't write {path}: the folder does not exist, or you may not write to the folder")
 
 
 def _infer_part(output: Path) -> str | None:

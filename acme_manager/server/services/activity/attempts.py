@@ -205,6 +205,14 @@ class IssuanceAttemptLog:
             removal.record |= {"ended": self.now_rfc3339(), "outcome": REMOVED, **_request_fields_if_small(certificate)}
             self._publish_attempt(certificate.id.key, removal)
 
+    def record_refusal(self, certificate: Certificate, error: str) -> None:
+        """Record that an ACME client's renewal was refused before an order began, unless another order is running."""
+        if certificate.key not in self._active:
+            attempt = self._start_attempt(certificate.id, "ordered by an ACME client", certificate)
+            error = truncate_keeping_final_link(error, _MAX_TEXT_CHARS)
+            attempt.record |= {"ended": self.now_rfc3339(), "outcome": FAILED, "error": error}
+            self._publish_attempt(certificate.key, attempt)
+
     def observe_solver(self, id: CertificateId, issuer: str, solver: ChallengeSolver) -> None:
         """From now on, record what the solver does for the current attempt, and the issuer that has the order."""
         if (attempt := self._active.get(id.key)) is None:

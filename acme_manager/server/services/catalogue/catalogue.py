@@ -299,6 +299,7 @@ class CatalogueRowCache:
             is_paused=is_paused,
             has_acme_client=certificate.renewer is Renewer.CLIENT,
             is_renewed_manually=certificate.renewer is Renewer.PERSON and not requirements.move_to,
+            was_renewed=certificate.renewal_count > 0,
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
             hold_reason=requirements.hold_reason,

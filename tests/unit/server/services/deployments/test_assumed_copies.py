@@ -110,6 +110,8 @@ async def test_advice_works_in_the_cli(tmp_path):
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_TOKEN": site.token["Authorization"].split()[1]}
         await site.create()
         assert (await run_cli("certificate", "download", "www", "--dry-run", environ=environ)).exit_code == 0
+        unwritable = ["--part", "key", "-o", str(tmp_path / "missing" / "key.pem")]
+        assert (await run_cli("certificate", "download", "www", *unwritable, environ=environ)).exit_code
         await site.services.activity.fetches.flush()
         assert await site.list_places() == {}
         await site.download(place="NAS")
@@ -245,3 +247,17 @@ async def test_other_orders_decide_about_an_acme_clients_copy(
         site.wait(days=7)
         await site.server.acme.superseded_cleaner.delete_lapsed_certificates()
         assert (site.certificate is None) == (after_expiry == "At risk")
+
+
+async def test_refused_renewal_shows_that_the_certificate_is_in_use():
+    async with open_site() as site:
+        place = AcmeClient(site)
+        await place.create()
+        await place.install(2)
+        site.wait(days=80)
+        await place.install(1)
+        await place.client.order(DOMAIN, "forbidden.example.org")
+        site.wait(days=11)
+        details = await site.read_details()
+        assert details["health"]["level"] == "outage"
+        assert "may not request forbidden.example.org" in details["remedy"]

@@ -28,12 +28,12 @@ from tests.unit.server.web.browser import administrator
 EVENTS = ("replaced", "not replaced", "expired", "revoked", "removed", "partly broken")
 GONE = "the certificate is deleted"
 EXPECTED = {
-    Host: ("Healthy", "At risk", "Outage", "Outage", "Not deployed yet", "Outage"),
-    Destination: ("Healthy", "At risk", "Outage", "Outage", "Not deployed yet", "Outage"),
-    Endpoint: ("Healthy", "At risk", "Outage", "Outage", "Not deployed yet", "Outage"),
+    Host: ("Healthy", "At risk", "Outage", "Outage", "No known deployment", "Outage"),
+    Destination: ("Healthy", "At risk", "Outage", "Outage", "No known deployment", "Outage"),
+    Endpoint: ("Healthy", "At risk", "Outage", "Outage", "No known deployment", "Outage"),
     AcmeClient: ("Issued to client", "Critical risk", "Outage", GONE, GONE, "At risk"),
-    Script: ("Downloaded", "At risk", "At risk", "At risk", "Not deployed yet", "At risk"),
-    Person: ("Downloaded", "At risk", "At risk", "At risk", "Not deployed yet", "At risk"),
+    Script: ("Downloaded", "At risk", "At risk", "At risk", "No known deployment", "At risk"),
+    Person: ("Downloaded", "At risk", "At risk", "At risk", "No known deployment", "At risk"),
 }
 LEVELS = {"Healthy": "healthy", "At risk": "at_risk", "Critical risk": "at_risk", "Outage": "outage"}
 SEVERITIES = {"At risk": "warning", "Critical risk": "critical", "Outage": "critical"}
