@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
@@ -31,8 +31,11 @@ with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as fork:
 
 
 @contextmanager
-def preloaded(folder: Path, script: Path, imports: str) -> Iterator[Path]:
-    """Yield the path of a stand-in for the script. `imports` is code that runs once, before any fork."""
+def preloaded(folder: Path, script: Path, imports: str, *, via: Sequence[str] = ()) -> Iterator[Path]:
+    """Yield the path of a stand-in for the script. `imports` is code that runs once, before any fork.
+
+    `via` is a command that starts the preloaded Python, such as `nsenter` with its options.
+    """
     own = new_folder(folder, "preloaded")
     path, stand_in = str(own / "forks"), own / script.name
     stand_in.write_text(_STAND_IN.format(python=sys.executable, path=path))
@@ -40,7 +43,7 @@ def preloaded(folder: Path, script: Path, imports: str) -> Iterator[Path]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(path)
         listener.listen()
-        command = [sys.executable, "-m", __name__, str(listener.fileno()), str(script), imports]
+        command = [*via, sys.executable, "-m", __name__, str(listener.fileno()), str(script), imports]
         # Without a terminal, so that the script can't wait for input.
         process = subprocess.Popen(
             command, cwd=Path(__file__).parents[2], pass_fds=[listener.fileno()], start_new_session=True

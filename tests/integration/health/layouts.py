@@ -13,6 +13,8 @@ from random import Random
 import attrs
 
 ANY_ADDRESS = "*"
+HTTP_PORT = 80
+HTTPS_PORT = 443
 MANAGED = {  # the key type, and the names below the web server's domain
     "wildcard": ("ec256", ("*",)),
     "wildcard-rsa": ("rsa2048", ("*",)),
@@ -31,13 +33,30 @@ class Listener:
         return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
 
 
+class SiteOption(enum.Enum):
+    CLIENT_CERTIFICATES = enum.auto()  # required, from the CA with the label `client-ca`
+    RSA_CIPHERS_ONLY = enum.auto()
+    TLS_1_2_ONLY = enum.auto()
+    REDIRECTED_PATH = enum.auto()  # only /docs redirects to HTTPS
+    REDIRECT_IN_LOCATION = enum.auto()  # instead of in the `server` block of nginx
+    TEMPLATE = enum.auto()  # a variable in nginx's certificate path, or a macro in Apache
+    GENERATED_FILE = enum.auto()  # by a control panel
+
+
 @attrs.define(eq=False)
 class VirtualHost:
-    """A site. A site without names is a catch-all."""
+    """A site. A site without names is a catch-all, and a site without certificates has no TLS."""
 
     names: list[str]
     certificates: list[str]
     listeners: list[Listener]
+    options: set[SiteOption] = attrs.field(factory=set)
+    redirect: str = ""  # the name to whose HTTPS address the site redirects
+
+    @property
+    def content(self) -> str:
+        """The site's page, which no other site has."""
+        return f"{self.names[0].partition('.')[0] if self.names else 'catch-all'}-{self.listeners[0].port}"
 
 
 class DefaultSite(enum.Enum):
@@ -65,10 +84,21 @@ class Layout:
     listeners: Sequence[Listener]
     plain_listener: Listener  # without TLS
     sites: Sequence[VirtualHost]
-    mistake: Mistake | None
+    mistake: Mistake | None = None
+    server_name: str = "localhost"  # Apache's catch-all sites inherit this name
+    has_proxy_protocol: bool = False  # at the listeners with TLS
+    stream_target: Listener | None = None  # nginx's stream module forwards port 443 to this listener
 
     def list_sites_at(self, listener: Listener) -> list[VirtualHost]:
         return [site for site in self.sites if listener in site.listeners]
+
+    def list_http_only_sites(self, listener: Listener) -> list[VirtualHost]:
+        """Return the sites on port 80 whose names lack a site at a listener with port 443."""
+        if listener.port != HTTPS_PORT:
+            return []
+        tls_names = {name for site in self.list_sites_at(listener) for name in site.names}
+        sites = self.list_sites_at(Listener(listener.address, HTTP_PORT))
+        return [site for site in sites if tls_names.isdisjoint(site.names)]
 
 
 def generate_listeners(rng: Random, server_number: int) -> list[Listener]:
