@@ -41,9 +41,13 @@ apt_install() { # package...
 }
 
 # Print the Debian packages of the missing programs, among those given or all that the tests run.
+# A module is listed with its absolute path.
 missing_packages() { # [program...]
     local program packages
     while read -r program packages; do
+        if [[ $program = /* && -e $program ]]; then
+            continue
+        fi
         if [[ $# = 0 || " $* " = *" $program "* ]] && ! command -v "$program" >/dev/null; then
             tr ' ' '\n' <<<"$packages"
         fi

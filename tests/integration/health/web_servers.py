@@ -19,6 +19,7 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, executes, new_f
 
 DOCUMENT_ROOTS = Path("/var/www")  # Apache reads each site's page from a folder that is named after the content
 GENERATED_FILE = "conf/panel/site.conf"
+NGINX_STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 _GENERATED_HEADER = "# DO NOT MODIFY THIS FILE BECAUSE IT WAS GENERATED AUTOMATICALLY"
 _RSA_CIPHERS = "ECDHE-RSA-AES128-GCM-SHA256:ECDHE-RSA-AES256-GCM-SHA384"
 
@@ -127,7 +128,7 @@ class Nginx(WebServer):
         if self._is_packaged:
             lines = [f"pid /run/nginx.pid; error_log {self.folder}/log;"]
         if layout.stream_target:
-            lines.append("load_module /usr/lib/nginx/modules/ngx_stream_module.so;")
+            lines.append(f"load_module {NGINX_STREAM_MODULE};")
             lines.append(f"stream {{ server {{ listen 443; ssl_preread on; proxy_pass {layout.stream_target}; }} }}")
         lines += ["events {}", "http {", "access_log off;"]
         if not self._is_packaged:

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from tests.integration.health.server import Server, open_server
-from tests.integration.health.web_servers import DOCUMENT_ROOTS, WebServer
+from tests.integration.health.web_servers import DOCUMENT_ROOTS, NGINX_STREAM_MODULE, WebServer
 from tests.integration.install.certificates import (
     create_install_command,
     get_old_ca,
@@ -39,7 +39,7 @@ from tests.integration.install.scenarios import Installation, Scenario, Scenario
 from tests.integration.site import case
 from tests.support.mounts import MOUNTS
 from tests.support.namespace_hosts import why_no_hosts
-from tests.support.program import find_program
+from tests.support.program import NotInstalled, find_program
 from tests.support.self_signed import write_certificate
 from tests.support.source_tree import THIS_CHECKOUT, extract_commit
 
@@ -188,10 +188,14 @@ async def test_install_and_undo_make_only_the_announced_change(tmp_path: Path, s
     assert scenarios, "no feature matches TESTS_FEATURES"
     source = extract_commit(AGENT_COMMIT, tmp_path / "source") if AGENT_COMMIT else THIS_CHECKOUT
     report = []
+    skipped_titles = []
     async with open_server(tmp_path) as server, open_host(tmp_path, source) as host:
         roots = await read_roots(server)
         host.write_file(ROOTS_FILE, roots)
         for title, web_server, scenario in scenarios:
+            if scenario.layout.stream_target and not NGINX_STREAM_MODULE.exists():
+                skipped_titles.append(title)
+                continue
             trial = Trial(server, host, web_server, scenario, roots)
             with case(title, web_server.folder):
                 await trial.run()
@@ -200,3 +204,5 @@ async def test_install_and_undo_make_only_the_announced_change(tmp_path: Path, s
                 report += (f"  {fault}" for fault in trial.faults)
     if report:
         pytest.fail("\n".join(report), pytrace=False)
+    if skipped_titles:
+        pytest.skip(f"all cases but {', '.join(skipped_titles)} have passed: {NotInstalled(str(NGINX_STREAM_MODULE))}")
