@@ -28,7 +28,7 @@ from acme_manager.agent.setup.agent_files import (
     record_changes_for_undo,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
-from acme_manager.agent.setup.name_results import NO_SITE_REASON, NameResult, NameStatus, list_name_results
+from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
@@ -244,9 +244,8 @@ def _print_plan(plan: HostSetupPlan) -> None:
         print_edit_diffs(plan.change.edits)
     for note in plan.notes:
         print(f"\n{note}")
-    unserved = _list_unserved_names(list_name_results(plan, confirmed=()))
-    if unserved:
-        reasons = (f"{name}: {plan.change.left_out.get(name, NO_SITE_REASON)}" for name in unserved)
+    reasons = [f"{result.name}: {result.reason}" for result in list_name_results(plan, confirmed=()) if result.reason]
+    if reasons:
         print("\nFor these names, you get the files and the lines to add yourself:", *reasons, sep="\n  - ")
     sys.stdout.flush()  # before any output on stderr
 

@@ -12,8 +12,6 @@ from acme_manager.agent.setup.plan import HostSetupPlan
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 
-NO_SITE_REASON = "the name has no site of its own, either with TLS or on port 80"
-
 
 class NameStatus(enum.StrEnum):
     """The result for a name, as the install command prints it."""
@@ -25,11 +23,15 @@ class NameStatus(enum.StrEnum):
 
 
 class NameResult(msgspec.Struct, frozen=True):
-    """The result for a name. `details` continues the sentence that `status` begins."""
+    """The result for a name. `details` continues the sentence that `status` begins.
+
+    `reason` says why the name is not served.
+    """
 
     name: str
     status: NameStatus
     details: str
+    reason: str = ""
 
     def __str__(self) -> str:
         return f"  {self.name}: {self.status}{self.details}"
@@ -67,9 +69,8 @@ def _judge_name(
     name: str, outcomes: Sequence[NameOutcome], plan: HostSetupPlan, server: str, confirmed: Collection[NameOutcome]
 ) -> NameResult:
     new = plan.certificate
-    next_step = f"Add the lines above to a TLS site for this name, and reload {server}."
     if name in plan.change.left_out:
-        return NameResult(name, NameStatus.NOT_SERVED, f": {plan.change.left_out[name]}. {next_step}")
+        return _build_unserved_result(name, plan.change.left_out[name], server)
     outcomes = [outcome for outcome in outcomes if outcome.has_tls and outcome.has_own_site] or outcomes
     for outcome in outcomes:
         exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
@@ -82,4 +83,12 @@ def _judge_name(
     if any(outcome.gets_file(new.file) for outcome in outcomes):
         details = ": the site is configured, but does not answer this host. Test the site from a client."
         return NameResult(name, NameStatus.NOT_VERIFIED, details)
-    return NameResult(name, NameStatus.NOT_SERVED, f": {NO_SITE_REASON}. {next_step}")
+    for outcome in outcomes:
+        if outcome.has_own_site and outcome.after:
+            return _build_unserved_result(name, f"the configuration still selects {outcome.after[0].path}", server)
+    return _build_unserved_result(name, "the name has no site of its own, either with TLS or on port 80", server)
+
+
+def _build_unserved_result(name: str, reason: str, server: str) -> NameResult:
+    next_step = f"Add the lines above to a TLS site for this name, and reload {server}."
+    return NameResult(name, NameStatus.NOT_SERVED, f": {reason}. {next_step}", reason)

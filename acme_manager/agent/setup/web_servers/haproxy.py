@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import chain, count, pairwise
+from itertools import chain, count, pairwise, product
 from pathlib import Path
 
 import msgspec
@@ -190,15 +190,16 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     }
     if left_out.keys() >= set(new.names):
         return WebServerConfigChange(edits=(), left_out=left_out)
-    replacements: list[Replacement] = []
+    replacements = defaultdict(list)
     previous: list[SiteCertificate] = []
     for bind in targets:
         loaded = [entry for entry in bind.entries if entry.certificate.path == new.file]
         if not loaded or (new.replaces_exact and all(entry.is_own_option for entry in loaded)):
             reviewed = _review_competing_certificates(bind, new)
-            replacements += _add_certificate(files, bind, reviewed, new)
+            for path, replacement in _add_certificate(files, bind, reviewed, new):
+                replacements[path].append(replacement)
             previous += reviewed
-    edits = _add_precedence_filters(build_file_edits({CONFIG: replacements}), new)
+    edits = _add_precedence_filters(build_file_edits(replacements), new)
     for before, after in zip(binds, _read_binds(PlannedConfigFiles(edits), new), strict=True):
         _require_list_options_kept(before, after)
     return WebServerConfigChange(edits=edits, previous=previous, left_out=left_out)
@@ -212,10 +213,13 @@ def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
     for name in [*sorted(before.names | after.names), UNKNOWN_NAME]:
         old_entries = before.select_entries(name)
         old_selection = [(entry.certificate.path, entry.list_options) for entry in old_entries]
-        if all((entry.certificate.path, entry.list_options) in old_selection for entry in after.select_entries(name)):
-            continue
-        for entry in old_entries:
-            if entry.list_line and entry.list_options:
+        added = [
+            entry
+            for entry in after.select_entries(name)
+            if (entry.certificate.path, entry.list_options) not in old_selection
+        ]
+        for entry, successor in product(old_entries, added):
+            if entry.list_line and entry.list_options and entry.list_options != successor.list_options:
                 raise WebServerRefused(
                     f"{name or 'names without a site'} would lose the options {' '.join(entry.list_options)}, which "
                     f"{entry.list_line.path} sets for {entry.certificate.path}: add the certificate to that "
@@ -256,22 +260,28 @@ def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence
 
 def _add_certificate(
     files: ConfigFiles, bind: _Bind, reviewed: Sequence[SiteCertificate], new: NewCertificate
-) -> Iterator[Replacement]:
-    """Add the new file before the certificates that it replaces, and remove the options that are then redundant."""
+) -> Iterator[tuple[Path, Replacement]]:
+    """Put the new file in the place of the certificates that it replaces, or before those that other names need."""
     replaced_files = {certificate.path for certificate in reviewed if not certificate.is_retained}
-    replaced = [entry for entry in bind.entries if entry.certificate.path in replaced_files]
-    if not replaced:
+    missing_names = set(new.names)
+    offsets = []
+    for entry in (entry for entry in bind.entries if entry.certificate.path in replaced_files):
+        is_redundant = all("!" not in name and new.takes_name(name, [entry.certificate]) for name in entry.names)
+        if is_redundant and entry.list_line and entry.filters:  # a filter for an exact name would hide a new wildcard
+            line = entry.list_line
+            words = [str(new.file), *entry.list_options, *entry.filters]
+            yield line.path, Replacement(line.start, line.end, " ".join(words))
+            missing_names -= set(entry.filters)
+            continue
+        offsets.append(entry.option.start - 1)  # an option starts after a space
+        if is_redundant and entry.is_own_option:
+            yield CONFIG, Replacement(offsets[-1], entry.option.end, "")
+    if offsets or missing_names:
         line = bind.site.block
         text = files.read_text(CONFIG)[line.start : line.end]
         end = bind.entries[-1].option.end if bind.entries else line.start + len(text.partition("#")[0].rstrip())
-        yield Replacement(end, end, f" crt {new.file}")
-        return
-    start = replaced[0].option.start - 1  # an option starts after a space
-    yield Replacement(start, start, f" crt {new.file}")
-    for entry in replaced:
-        is_redundant = all(new.takes_name(name, [entry.certificate]) for name in entry.names)
-        if is_redundant and entry.is_own_option:
-            yield Replacement(entry.option.start - 1, entry.option.end, "")
+        offset = min(offsets, default=end)
+        yield CONFIG, Replacement(offset, offset, f" crt {new.file}")
 
 
 def _add_precedence_filters(edits: Sequence[ConfigFileEdit], new: NewCertificate) -> Sequence[ConfigFileEdit]:
@@ -314,8 +324,9 @@ def _find_hiding_entries(bind: _Bind, new: NewCertificate) -> Iterator[tuple[_En
                 break
             names_by_certificate[certificate].add(name)
     for entry in bind.entries:
-        if entry.certificate in names_by_certificate:
-            yield entry, names_by_certificate[entry.certificate]
+        names = {name for name in names_by_certificate[entry.certificate] if entry in bind.find_entries(name)}
+        if names:
+            yield entry, names
 
 
 def _format_filters(entry: _Entry, excluded: Collection[str]) -> str:

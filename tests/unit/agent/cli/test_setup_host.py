@@ -565,3 +565,23 @@ def test_undo_does_not_reload_a_stopped_web_server(
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     monkeypatch.setattr(WebServerDriver, "is_running", False)
     assert (setup("-undo", "-yes")[0], commands) == (0, [["nginx", "-t"]])
+
+
+@pytest.mark.usefixtures("nginx_site")
+def test_wildcard_replaces_the_file_in_list_lines_whose_filters_it_covers(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
+    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: ["haproxy"])
+    old = tmp_path / "old.pem"
+    write_certificate(old, "ECDSA", ["*.a.test", "b.test"])
+    list_file = tmp_path / "sites.list"
+    shared_line = f"{old} shop.a.test b.test\n"
+    list_file.write_text(f"{shared_line}{old} [alpn h2] www.a.test\n")
+    haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt-list {list_file}\n")
+    file = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    new = file.rename(file.with_name("all.combined.pem"))
+    code, output = setup("-yes")
+    assert (code, list_file.read_text()) == (3, f"{shared_line}{new} [alpn h2] www.a.test\n")
+    assert "  www.a.test: served" in output
+    assert f"  shop.a.test: not served: the configuration still selects {old}" in output

@@ -76,7 +76,7 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     listed.write_text(f"# ours\n{tmp_path}/both/{old.name} www.example.com\n")
     config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
     assert not plan(haproxy, ["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
-    assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
+    assert f"+{new} www.example.com" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
     config.write_text('crt-store web\n  load crt a.pem\nfrontend web\n  bind :443 ssl crt "@web/a.pem"\n')
     with pytest.raises(WebServerRefused, match="crt-store"):
         plan(haproxy, ["www.example.com"], [str(old)])
@@ -91,7 +91,8 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
 @pytest.mark.parametrize(
     ("lines", "new_name", "affected_name"),
     [
-        (["{www}", "{admin} {options} admin.example.com"], "admin.example.com", "admin.example.com"),
+        (["{www}", "{admin} {options} admin.example.com"], "admin.example.com", None),
+        (["{www}", "{admin} {options} admin.example.com b.test"], "admin.example.com", "admin.example.com"),
         (["{www}", "{admin}{options}"], "admin.example.com", "admin.example.com"),
         (["{www}", "{admin} {options} *.example.com"], "shop.example.com", "shop.example.com"),
         (["{admin} {options}", "{www}"], "shop.example.com", "shop.example.com"),
